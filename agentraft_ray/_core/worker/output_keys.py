@@ -15,7 +15,7 @@ from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._values.content import fields_of
 from agentraft_ray.pipeline import Task
 
-__all__ = ["key_of", "stored_key"]
+__all__ = ["agree", "key_of", "stored_key"]
 
 _MAX_INLINE_KEY_BYTES = 8 * 1024  # A larger sample is compared in a thread.
 
@@ -35,6 +35,19 @@ async def key_of(data: bytes, step: StepFunction, task: Task) -> tuple[bytes | N
 
     is_quick = key is None and len(data) <= _MAX_INLINE_KEY_BYTES
     return compare() if is_quick else await in_thread(compare)
+
+
+async def agree(step: StepFunction, task: Task, first: bytes | None, second: bytes | None) -> bool:
+    """Return True if two encoded outputs would agree in a vote. None agrees with nothing."""
+    if first is None or second is None:
+        return False
+    if first == second:
+        return True
+    try:
+        (key, _), (other, _) = [await key_of(data, step, task) for data in (first, second)]
+    except Exception:  # noqa: BLE001 - as in a vote, an output of the wrong type is unusable
+        return False
+    return key is not None and key == other
 
 
 async def stored_key(data: bytes, step: StepFunction, task: Task) -> OutputKey:

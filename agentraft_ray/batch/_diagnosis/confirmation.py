@@ -1,18 +1,26 @@
 """Grades the experiment that confirms a plan on the rows that have not chosen it."""
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from agentraft_ray._batch_table.entry import Grade
 from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline
+from agentraft_ray._core.worker.output_keys import agree
 from agentraft_ray._util.intervals import Estimate, Proportion, paired_change
+from agentraft_ray.batch._diagnosis.findings import NO_TASK, StepFinding
+from agentraft_ray.batch._diagnosis.stored_rows import MIN_ROWS, read_row
+from agentraft_ray.batch._quality.audit_ranks import AuditRanks
 from agentraft_ray.batch._quality.comparer import is_graded
 from agentraft_ray.batch._quality.comparison import BatchComparison
 from agentraft_ray.batch._quality.pairs import Pair, PairReader
 from agentraft_ray.client import Client
+from agentraft_ray.errors import RunExpired, RunNotFound
 
-__all__ = ["ConfirmedRates", "grade_confirmation"]
+__all__ = ["ConfirmedRates", "StepChanges", "grade_confirmation"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,35 +42,97 @@ class ConfirmedRates:
     gain: Estimate
 
 
-async def grade_confirmation(
-    client: Client, comparison: BatchComparison, protected: CompiledPipeline
-) -> ConfirmedRates | None:
-    """Return the rates, or None unless every row has ended and has a known answer.
+class StepChanges(NamedTuple):
+    """The numbers of judged rows that the plan has repaired and broken, starting at one step."""
 
-    The rows that happen to have an answer are no random sample, so they give no rate.
+    repaired: int
+    broken: int
+
+
+class _GradedRow(NamedTuple):
+    old: Grade
+    new: Grade
+    is_in_review: bool
+    is_audited: bool
+    step: str
+
+    @property
+    def is_graded(self) -> bool:
+        return is_graded((self.old, self.new))
+
+    @property
+    def change(self) -> int:
+        """1 if the row is known to be repaired, -1 if it is known to be broken, or else 0."""
+        return (self.new == "right") - (self.old == "right") if self.is_graded else 0
+
+
+async def grade_confirmation(
+    client: Client,
+    comparison: BatchComparison,
+    protected: CompiledPipeline,
+    findings: Sequence[StepFinding],
+) -> tuple[ConfirmedRates | None, dict[str, StepChanges]]:
+    """Return the rates if a random sample of rows is judged, and the changes by step.
+
+    That sample is all rows, or else the rows that an audit of the batch has drawn. The rows that
+    happen to have an answer are no random sample, so they give no rate.
     """
-    if comparison.unfinished or comparison.unknown or not comparison.rows:
-        return None
     reader = await PairReader.open(client, comparison.old.name, comparison.new.name, protected)
-    old = Counter[str]()
-    new = Counter[str]()
-    changes = Counter[int]()
+    audit = await AuditRanks.read(reader.old)
+    rows = []
     async for pairs in reader.chunks():
         for pair in pairs:
             # A vote's key may ignore free text, so the stored grades may follow other rules.
             sides = (side._replace(entry=replace(side.entry, grades=None)) for side in pair)
-            grades = await reader.grade_pair(Pair(*sides))
-            if not is_graded(grades):
-                return None
-            old[grades[0]] += 1
-            new[grades[1]] += 1
-            changes[(grades[1] == "right") - (grades[0] == "right")] += 1
-    rows = new.total()
+            old, new = await reader.grade_pair(Pair(*sides))
+            is_audited = pair.old.entry.position in audit.ranks
+            row = _GradedRow(old, new, pair.new.own.status == "in_review", is_audited, "")
+            if row.change:
+                row = row._replace(
+                    step=await _find_first_dispute(reader, pair, protected, findings)
+                )
+            rows.append(row)
+    counts = Counter((row.step, row.change) for row in rows if row.step)
+    changes = {step: StepChanges(counts[step, 1], counts[step, -1]) for step, _ in counts}
+    if comparison.unfinished or comparison.unknown:
+        return None, changes
+    audited = [row for row in rows if row.is_audited]
+    for sample in (rows, audited if len(audited) >= MIN_ROWS else []):
+        if sample and all(row.is_graded for row in sample):
+            return _count_rates(sample), changes
+    return None, changes
+
+
+async def _find_first_dispute(
+    reader: PairReader, pair: Pair, protected: CompiledPipeline, findings: Sequence[StepFinding]
+) -> str:
+    """Return the first measured step whose two outputs disagree, or "" if that is unknown."""
+    try:
+        old = await read_row(reader.client, reader.old, pair.old.entry)
+        new = await read_row(reader.client, reader.new, pair.new.entry)
+    except RunExpired, RunNotFound:
+        return ""
+    # A step has more ancestors than each of its ancestors.
+    for finding in sorted(
+        findings, key=lambda finding: len({*protected.plan.ancestors(finding.subject.position)})
+    ):
+        subject = finding.subject
+        if subject.step._is_node:  # The visits of two runs need not correspond.
+            return ""
+        outputs = old.outputs.get(subject.position), new.outputs.get(subject.position)
+        if any(outputs) and not await agree(finding.function, NO_TASK, *outputs):
+            return subject.name
+    return ""
+
+
+def _count_rates(rows: Sequence[_GradedRow]) -> ConfirmedRates:
+    size = len(rows)
+    changes = Counter(row.change for row in rows)
     changed = changes[1] + changes[-1]
     return ConfirmedRates(
-        right_before=Proportion(old["right"], rows),
-        right=Proportion(new["right"], rows),
-        wrong=Proportion(new["wrong"], rows),
-        in_review=Proportion(comparison.new.in_review, rows),
-        gain=paired_change(changes[1], changes[-1], changed, changed, rows),
+        right_before=Proportion(sum(row.old == "right" for row in rows), size),
+        right=Proportion(sum(row.new == "right" for row in rows), size),
+        wrong=Proportion(sum(row.new == "wrong" for row in rows), size),
+        in_review=Proportion(sum(row.is_in_review for row in rows), size),
+        gain=paired_change(changes[1], changes[-1], changed, changed, size),
     )

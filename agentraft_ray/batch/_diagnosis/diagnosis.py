@@ -10,7 +10,7 @@ from agentraft_ray._util.display import cost_text, format_count
 from agentraft_ray._util.intervals import Proportion
 from agentraft_ray._util.plots import check_plot
 from agentraft_ray._util.terminal import one_line, table_text
-from agentraft_ray.batch._diagnosis.confirmation import ConfirmedRates
+from agentraft_ray.batch._diagnosis.confirmation import ConfirmedRates, StepChanges
 from agentraft_ray.batch._diagnosis.subjects import Protection
 from agentraft_ray.batch._planning.cache_misses import MISSED_CACHE
 from agentraft_ray.batch._quality.comparison import BatchComparison
@@ -68,8 +68,11 @@ class Diagnosis:
             kept if the confirmation shows a loss, so check the `gain` or the comparison's verdict.
         pipeline: The pipeline with these arguments, or None if the plan is empty.
         comparison: The experiment that has tried `pipeline` on other rows, or None.
-        confirmed: Its rates, if each of its rows has a known answer, and otherwise None. It has
-            the proportions `right_before`, `right`, `wrong` and `in_review`, and the `gain`.
+        confirmed: Its rates, or None. They need an answer or a label for each of its rows, or for
+            each one in the batch's audit. It has the proportions `right_before`, `right`, `wrong`
+            and `in_review`, and the `gain`.
+        changes: The numbers of its judged rows that are `repaired` and `broken`, by the first step
+            whose output differs. It has only steps of the plan, and no checked nodes.
         target: The `target` of the call.
         probes: The number of times that a step or the judge has run alone.
         cost: The cost of the probes and of the confirmation, including earlier calls.
@@ -83,6 +86,7 @@ class Diagnosis:
     pipeline: Pipeline | None = field(default=None, repr=False)
     comparison: BatchComparison | None = field(default=None, repr=False)
     confirmed: ConfirmedRates | None = None
+    changes: dict[str, StepChanges] = field(default_factory=dict)
     target: float | None = None
     probes: int = 0
     cost: CostView = CostView()
@@ -99,6 +103,7 @@ class Diagnosis:
             "plan": self.plan,
             "comparison": self.comparison and self.comparison.to_dict(),
             "confirmed": self.confirmed and asdict(self.confirmed),
+            "changes": {name: counts._asdict() for name, counts in self.changes.items()},
             "target": self.target,
             "probes": self.probes,
             "cost": asdict(self.cost),
@@ -153,6 +158,8 @@ class Diagnosis:
             yield from (one_line(f"  {name}: {line}") for name, line in self.plan.items())
             yield ""
             yield from self._confirmation_lines()
+            for name, (repaired, broken) in self.changes.items():
+                yield one_line(f"  Changed first at {name}: {repaired} repaired, {broken} broken.")
         elif self.steps:
             goal = "" if self.target is None else " The target was not tested."
             yield f"\nNo protection promises a gain with these models.{goal}"
@@ -194,6 +201,7 @@ class Diagnosis:
             if comparison.differing and comparison.basis is None:
                 names = f"{comparison.old.name} {comparison.new.name}"
                 yield f"  To label them: agentraft batch compare {names} --draw 80 --label"
+            yield f"  For the share of right rows too: agentraft batch audit {comparison.old.name}"
             if self.target is not None:
                 yield "  The target was not tested, because some rows are not judged."
             return

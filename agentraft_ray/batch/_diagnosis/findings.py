@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from agentraft_ray._core.compiler.compiled_pipeline import StepFunction
-from agentraft_ray._core.worker.output_keys import key_of
+from agentraft_ray._core.worker.output_keys import agree
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._diagnosis.prober import ProbeCall, Prober, ProbeReply
 from agentraft_ray.batch._diagnosis.stored_rows import StoredRow, read_row
@@ -18,9 +18,9 @@ from agentraft_ray.pipeline import Task
 __all__ = [
     "FIRST_SPOT_CHECKS",
     "MIN_OVERRULED",
+    "NO_TASK",
     "QUIET_ROWS",
     "StepFinding",
-    "agree",
     "examine",
     "explain_unusable",
 ]
@@ -37,6 +37,7 @@ _MIN_FOLLOWED_SHARE = 0.3
 _MAX_UNUSABLE_SHARE = 0.25
 _Z_90 = 1.282  # The one-sided quantiles of the normal distribution.
 _Z_95 = 1.645
+NO_TASK = Task("")  # The keys of a diagnosis do not read the task.
 
 
 class Overruled(NamedTuple):
@@ -135,19 +136,6 @@ def _wilson_bound(count: int, size: int, z: float) -> float:
     return (count + z * z / 2 + spread) / (size + z * z)
 
 
-async def agree(function: StepFunction, first: bytes | None, second: bytes | None) -> bool:
-    """Return True if two encoded outputs would agree in a vote. None agrees with nothing."""
-    if first is None or second is None:
-        return False
-    if first == second:
-        return True
-    try:
-        (key, _), (other, _) = [await key_of(data, function, Task("")) for data in (first, second)]
-    except Exception:  # noqa: BLE001 - as in a vote, an output of the wrong type is unusable
-        return False
-    return key is not None and key == other
-
-
 async def examine(
     prober: Prober, subjects: Sequence[Subject]
 ) -> tuple[list[StepFinding], dict[str, str]]:
@@ -213,7 +201,9 @@ async def _probe(
     disputes = []
     for (finding, row), reply in zip(rows, await prober.run(requests), strict=True):
         finding.second.append(reply)
-        if await agree(finding.function, row.outputs[finding.subject.position], reply.data):
+        if await agree(
+            finding.function, NO_TASK, row.outputs[finding.subject.position], reply.data
+        ):
             finding.agreed.append(row)
         else:
             disputes.append((finding, row))
@@ -232,7 +222,7 @@ async def _arbitrate(
         finding.strong.append(reply)
         finding.spot_checks += is_spot_check
         stored = row.outputs[finding.subject.position]
-        is_upheld = await agree(finding.function, stored, reply.data)
+        is_upheld = await agree(finding.function, NO_TASK, stored, reply.data)
         finding.upheld += is_upheld and not is_spot_check
         if reply.data is None or is_upheld:
             continue
@@ -240,5 +230,5 @@ async def _arbitrate(
         finding.shared += is_spot_check
         function = finding.function
         values = decode_output(stored), decode_output(reply.data)
-        names = differing_fields(*values, function.key, Task(""), function.output_type.shape)
+        names = differing_fields(*values, function.key, NO_TASK, function.output_type.shape)
         finding.fields.update(filter(None, names))

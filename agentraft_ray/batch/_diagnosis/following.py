@@ -12,14 +12,14 @@ from graphlib import TopologicalSorter
 
 from agentraft_ray._batch_table.entry import Entry
 from agentraft_ray._core.compiler.versions import runs_code
+from agentraft_ray._core.worker.output_keys import agree
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import is_same_value
-from agentraft_ray.batch._diagnosis.findings import StepFinding, agree
+from agentraft_ray.batch._diagnosis.findings import NO_TASK, StepFinding
 from agentraft_ray.batch._diagnosis.prober import ProbeCall, Prober
 from agentraft_ray.batch._diagnosis.stored_rows import StoredRow
 from agentraft_ray.batch._diagnosis.subjects import can_run_alone
 from agentraft_ray.errors import NonRetryableError
-from agentraft_ray.pipeline import Task
 from agentraft_ray.pipeline._placeholders import value_of
 
 __all__ = ["MAX_FOLLOWED", "follow", "needs_receipts"]
@@ -113,7 +113,7 @@ def _is_read(prober: Prober, change: _Change, step: int) -> bool:
     )
     try:
         return not all(
-            is_same_value(value_of(name, Task(""), old), value_of(name, Task(""), new))
+            is_same_value(value_of(name, NO_TASK, old), value_of(name, NO_TASK, new))
             for name in declared._prompt.placeholders
             if name in old or name.partition(".")[0] in old
         )
@@ -142,7 +142,7 @@ async def _run_step(
     for change, reply in zip(changes, replies, strict=True):
         if _list_effects(reply.entry) != _list_effects(change.row.entry, declared.name):
             change.is_harmful = True
-        elif not await agree(function, change.row.outputs[step], reply.data):
+        elif not await agree(function, NO_TASK, change.row.outputs[step], reply.data):
             differing.append((change, reply.data))
     if finding is not None and finding.is_suspect:
         differing = await _without_noise(prober, finding, differing)
@@ -166,7 +166,7 @@ async def _without_noise(
     return [
         outcome
         for outcome, old, new in zip(differing, before, after, strict=True)
-        if not await agree(finding.function, old.data, new.data)
+        if not await agree(finding.function, NO_TASK, old.data, new.data)
     ]
 
 

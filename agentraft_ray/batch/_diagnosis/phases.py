@@ -242,7 +242,9 @@ class BatchDiagnosis:
             experiment = self._build_experiment(runner)
             name = await experiment.run((await self._table.head()).settings, None)
             comparison = await compare_batches(client, self._table.name, name, runner.compiled)
-            confirmed = await grade_confirmation(client, comparison, runner.compiled)
+            confirmed, changes = await grade_confirmation(
+                client, comparison, runner.compiled, self._findings
+            )
             head = await BatchTable(client.logs, name).head()
             self._spent += head.cost.cost()
         finally:
@@ -256,6 +258,7 @@ class BatchDiagnosis:
             found,
             comparison=comparison,
             confirmed=confirmed,
+            changes={name: changes[name] for name in found.plan if name in changes},
             cost=self._spent.view(),
             pause=comparison.pause,
         )

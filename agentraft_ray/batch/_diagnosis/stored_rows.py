@@ -15,6 +15,7 @@ from agentraft_ray._batch_table.table import BatchTable
 from agentraft_ray._core.protocol.data.records import CallRecorded, RunAdmitted, StepCommitted
 from agentraft_ray._core.protocol.data.values import TaskRecord
 from agentraft_ray._core.protocol.state.nodes import node_key
+from agentraft_ray._core.protocol.state.run_state import RunState
 from agentraft_ray._node_runs import list_nodes_by_step
 from agentraft_ray._util.identity import digest
 from agentraft_ray.client import Client
@@ -49,7 +50,7 @@ class StoredRow:
     costs: dict[int, Cost]
     models: dict[int, set[str]]
     parents: set[int]
-    visits: dict[tuple[int, str], list[str]]
+    visits: dict[int, dict[str, list[str]]]
     node: str = ""
     visit: TaskRecord | None = None
 
@@ -134,7 +135,7 @@ async def read_visit(client: Client, row: StoredRow, step: int, node: str) -> St
 
     Several visits of one row would be no independent trials.
     """
-    run_id = min(row.visits[step, node], key=lambda run_id: digest(run_id.encode()))
+    run_id = min(row.visits[step][node], key=lambda run_id: digest(run_id.encode()))
     visit = await _read_run(client, run_id, row.entry)
     task = visit.task
     return dataclasses.replace(
@@ -151,23 +152,30 @@ async def _read_run(client: Client, run_id: str, entry: Entry) -> StoredRow:
     admitted = await client.logs.with_node_inputs(await client.logs.first_record(run_id))
     assert isinstance(admitted, RunAdmitted)
     task = replace(entry.relocate_files(admitted.task), is_graded=False)
-    row = StoredRow(entry, task, {}, {}, defaultdict(set), set(), defaultdict(list))
+    row = StoredRow(entry, task, {}, {}, defaultdict(set), set(), {})
     async for state, record in client.logs.replay(run_id):
         match record:
             case StepCommitted(certificate=verdict):
+                chosen = state.decisions.choice(verdict.step, record.output.digest)
+                if chosen is not None and chosen.edited_by is not None:
+                    if len(row.outputs) == state.plan.size:
+                        break  # A correction of the finished row would hide the pipeline's errors.
+                    row.models.pop(verdict.step, None)
                 data = await payload_data(client.logs, run_id, record.output, state.index)
                 if row.outputs.get(verdict.step) != data:  # Otherwise only a new check has run.
                     row.outputs[verdict.step] = data
                     row.costs[verdict.step] = record.cost.less(verdict.cost or FREE)
-                chosen = state.decisions.choice(verdict.step, record.output.digest)
-                if chosen is not None and chosen.edited_by is not None:
-                    row.models.pop(verdict.step, None)
+                    row.visits[verdict.step] = _list_visits(state, verdict.step)
             case CallRecorded(kind="run"):
                 row.parents.add(record.step)
             case CallRecorded(details=details) if details and details.kind == "model":
                 row.models[record.step].add(details.name)
-    for step, visits in list_nodes_by_step(state).items():
-        for visit in visits:
-            if visit.status == "committed":
-                row.visits[step, node_key(visit.name)].append(visit.run_id)
     return row
+
+
+def _list_visits(state: RunState, step: int) -> dict[str, list[str]]:
+    visits = defaultdict(list)
+    for visit in list_nodes_by_step(state).get(step, ()):
+        if visit.status == "committed":
+            visits[node_key(visit.name)].append(visit.run_id)
+    return visits

@@ -212,11 +212,11 @@ async def _list_candidates(
         for key, node in step._nodes.items():
             visited = []
             for row in rows:
-                if row.visits[position, key]:
+                if row.visits[position].get(key):
                     with contextlib.suppress(RunExpired, RunNotFound):
                         visited.append(await read_visit(client, row, position, key))
             [function] = compiled.compile_child(node).functions
-            visits = fmean(len(row.visits[position, key]) for row in rows)
+            visits = fmean(len(row.visits[position].get(key, ())) for row in rows)
             name = f"{step.name}/{key}"
             candidates.append(_Candidate(position, name, node.block[0], function, visited, visits))
     return candidates

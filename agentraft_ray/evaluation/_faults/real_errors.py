@@ -9,12 +9,11 @@ from typing import Any
 import msgspec
 
 from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline, HostedPipeline
-from agentraft_ray._core.log.outputs import PastType
 from agentraft_ray._core.protocol.data.plan import Plan
 from agentraft_ray._core.protocol.data.records import RolledBack, SampleRecorded, StepCommitted
+from agentraft_ray._core.worker.output_keys import agree
 from agentraft_ray._values.codec import decode_output, encode_output, output_as_json
 from agentraft_ray._values.output_type import OutputType
-from agentraft_ray.batch._quality.answers import matches_answer
 from agentraft_ray.errors import InvalidConfig, OutputMismatch
 from agentraft_ray.evaluation._faults.detection import outcome_of, verdict_on
 from agentraft_ray.evaluation._faults.excerpts import excerpt
@@ -144,7 +143,9 @@ class ErrorReplay:
         """Return whether a vote or a later check has kept the output from shipping."""
         entries = run.recording.entries
         name = self._error.step
-        if run.result.success and await self._is_same(run.recording.output(self._step)):
+        function = self._compiled.functions[self._step % self._compiled.plan.width]
+        shipped = run.recording.output(self._step) if run.result.success else None
+        if await agree(function, self._task, shipped, self._outputs[name]):
             return TrialRun(outcome="missed")  # A later stage or a retry may repeat the error.
         if is_outvoted(entries, name):
             _, *others = sorted(
@@ -172,13 +173,6 @@ class ErrorReplay:
             if not objection.is_failure:
                 return TrialRun(outcome="detected", caught=objection.catch)
         return TrialRun(outcome="inconclusive", detail=excerpt(run.result.error or ""))
-
-    async def _is_same(self, data: bytes) -> bool:
-        """Return True if an output would agree with the wrong one in a vote."""
-        function = self._compiled.functions[self._step % self._compiled.plan.width]
-        wrong = self._values[self._error.step]
-        output = PastType(function.output_type).decode(data)
-        return bool(await matches_answer(output, wrong, function, self._task, is_exact=True))
 
     def _effect_after_error(self, run: SandboxRun) -> str:
         """Return the name of an effect whose step could read the wrong output, or ""."""

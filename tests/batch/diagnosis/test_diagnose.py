@@ -17,7 +17,7 @@ from agentraft_ray import Budget, Pipeline, Step, StepContext, Vote, keys, llm, 
 from agentraft_ray._batch_table.registry import list_batch_names
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.evaluation import ComparisonAudit
+from agentraft_ray.evaluation import Audit, ComparisonAudit
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.batch.diagnosis.chains import MODELS, OWN, PRICES, SECOND, STRONG, Sums
 from tests.checkpoint.servers import binaries, running
@@ -93,6 +93,44 @@ async def test_no_success_rate_is_printed_without_answers_and_labels_give_the_ga
     assert labelled.comparison
     assert (labelled.confirmed, labelled.comparison.verdict) == (None, "better")
     assert "Right outputs: +" in str(labelled)
+
+
+async def test_one_draw_of_labels_shows_which_step_has_a_worse_strong_model() -> None:
+    class WorseAtSecondStep(Sums):
+        def answer(self, model: str, step: int, value: int) -> dict[str, Any]:
+            row = value // 10_000
+            errs = model == ("small" if step == 1 else "large") and row % 3 == step
+            return {"total": value + step + 100 * errs, "note": "done"}
+
+    async with finished(WorseAtSecondStep(2), 40, has_answers=False) as (coordinator, batch):
+        found = await batch.diagnose(**MODELS)
+        assert found.comparison
+        audit = ComparisonAudit(coordinator.client, "sums", found.comparison.new.name)
+        await audit.draw(20)
+        while item := await audit.claim_next("ann"):
+            await audit.label(item.row_id, "first" if item.outputs[0] % 1_000 == 3 else "second")
+        labelled = await batch.diagnose(**MODELS)
+    assert labelled.comparison
+    repaired, broken = len(labelled.comparison.repaired), len(labelled.comparison.broken)
+    assert (found.changes, labelled.changes) == ({}, {"s1": (repaired, 0), "s2": (0, broken)})
+    assert f"Changed first at s2: 0 repaired, {broken} broken." in str(labelled)
+
+
+async def test_labels_of_an_audit_give_the_success_rate() -> None:
+    async with finished(Sums(1, errors={1: 0.4}), 60, has_answers=False) as (coordinator, batch):
+        assert "agentraft batch audit sums" in str(await batch.diagnose(**MODELS))
+        audit = Audit(coordinator, "sums")
+        await audit.draw(size=55)
+        for item in await audit.unlabelled(None):
+            right = 10_000 * (int(item.row_id) + 1) + 1
+            if item.output == right:
+                await audit.label(item.run_id, "right")
+            else:
+                await audit.label(item.run_id, value=right)
+        found = await batch.diagnose(**MODELS)
+    assert found.confirmed
+    rates = found.confirmed
+    assert 25 <= rates.right.of == rates.right.count > rates.right_before.count
 
 
 @pytest.mark.parametrize("target", [None, 0.95])
