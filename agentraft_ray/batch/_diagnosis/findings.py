@@ -115,8 +115,10 @@ class StepFinding:
     def _next_rows(self) -> list[StoredRow]:
         """The rows of the next round, or none if the rate of disputes is low or known."""
         is_round_over = self.rows % _ROUND_ROWS == 0
-        # An upheld output shows an error of the second model, and is no evidence against the step.
-        is_quiet = _wilson_bound(self.disputes - self.upheld, self.rows, _Z_90) < _QUIET_RATE
+        # One upheld output is a slip of the second model. Several show a task that is hard for
+        # cheap models, including the step's own.
+        slips = 1 if self.upheld == 1 else 0
+        is_quiet = _wilson_bound(self.disputes - slips, self.rows, _Z_90) < _QUIET_RATE
         if is_round_over and (is_quiet or self.disputes >= _ENOUGH_DISPUTES):
             return []
         end = self.rows - self.rows % _ROUND_ROWS + _ROUND_ROWS

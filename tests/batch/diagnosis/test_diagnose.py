@@ -263,15 +263,19 @@ async def test_prompt_cache_is_mentioned_only_if_the_batch_has_used_it(cached: i
     assert ("prompt cache" in str(found)) == has_used_cache
 
 
-async def test_errors_of_the_second_model_do_not_prolong_the_probes() -> None:
+@pytest.mark.parametrize(("slips", "rows"), [(1, 40), (2, 60)])
+async def test_one_error_of_the_second_model_does_not_prolong_the_probes(
+    slips: int, rows: int
+) -> None:
     class CarelessSecondModel(Sums):
         def answer(self, model: str, step: int, value: int) -> dict[str, Any]:
-            error = model == "other" and value % 100_000 == 0
+            self.calls[model] += 1
+            error = model == "other" and self.calls[model] <= slips
             return {"total": value + step + error, "note": "done"}
 
-    async with finished(CarelessSecondModel(1), 80) as (_, batch):
+    async with finished(CarelessSecondModel(1), 60) as (_, batch):
         found = await batch.diagnose(**MODELS, sample=0)
-    assert [(step.rows, step.disputed > 0, step.overruled) for step in found.steps] == [(40, 1, 0)]
+    assert [(step.rows, step.disputed) for step in found.steps] == [(rows, slips / rows)]
 
 
 async def test_healthy_pipeline_gets_no_vote_and_no_experiment() -> None:
