@@ -10,8 +10,9 @@ from agentraft_ray._util.display import cost_text, format_count
 from agentraft_ray._util.intervals import Proportion
 from agentraft_ray._util.plots import check_plot
 from agentraft_ray._util.terminal import one_line, table_text
-from agentraft_ray.batch._diagnosis.confirmation import ConfirmedRates
+from agentraft_ray.batch._diagnosis.confirmation import ConfirmedRates, StepChanges
 from agentraft_ray.batch._diagnosis.subjects import Protection
+from agentraft_ray.batch._planning.cache_misses import MISSED_CACHE
 from agentraft_ray.batch._quality.comparison import BatchComparison
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.taxonomy import CostView
@@ -27,12 +28,13 @@ class StepDiagnosis:
     """The measurements of one step. For free text, the judge takes the place of both models.
 
     Attributes:
-        name: The name of the step.
+        name: The name of the step, or "step/node" for a checked node.
         rows: The number of rows that the second model has answered.
         disputed: The share of those rows in which it disagrees with the stored output.
         overruled: The estimated share in which the strong model disagrees with it.
+        is_suspect: Whether at least two outputs were overruled.
         followed: The number of overruled outputs that were replaced and followed. It is 0 for
-            free text, and if at most one output was overruled.
+            free text and checked nodes, and unless the step is suspect.
         harmful: The number of those that change the row's result or its effects.
         fields: The fields of a record that were overruled, most frequent first.
         advice: "escalate", "strong", "review", "judge", or None to leave the step as it is.
@@ -43,6 +45,7 @@ class StepDiagnosis:
     rows: int
     disputed: float
     overruled: float
+    is_suspect: bool
     followed: int = 0
     harmful: int = 0
     fields: tuple[str, ...] = ()
@@ -61,13 +64,15 @@ class Diagnosis:
             second model and `overruled` by the strong one, the number of `followed` outputs and of
             the `harmful` ones among them, the overruled `fields`, an `advice` and its `added_cost`.
         unmeasured: The reason for each step or field that could not be measured, by name.
-        plan: The arguments to add to each `Step`, as source code, by the step's name. It is
+        plan: The arguments to add to each `Step` or `Node`, as source code, by name. It is
             kept if the confirmation shows a loss, so check the `gain` or the comparison's verdict.
         pipeline: The pipeline with these arguments, or None if the plan is empty.
         comparison: The experiment that has tried `pipeline` on other rows, or None.
-        confirmed: Its rates, if each of its rows has a known answer, and otherwise None. It has
-            the proportions `right_before`, `right`, `wrong` and `in_review`, the `gain`, and the
-            number of `untried` rows, which may be wrong only because a changed effect has not run.
+        confirmed: Its rates, or None. They need an answer or a label for each of its rows, or for
+            each one in the batch's audit. It has the proportions `right_before`, `right`, `wrong`
+            and `in_review`, and the `gain`.
+        changes: The numbers of its judged rows that are `repaired` and `broken`, by the first step
+            whose output differs. It has only steps of the plan, and no checked nodes.
         target: The `target` of the call.
         probes: The number of times that a step or the judge has run alone.
         cost: The cost of the probes and of the confirmation, including earlier calls.
@@ -81,6 +86,7 @@ class Diagnosis:
     pipeline: Pipeline | None = field(default=None, repr=False)
     comparison: BatchComparison | None = field(default=None, repr=False)
     confirmed: ConfirmedRates | None = None
+    changes: dict[str, StepChanges] = field(default_factory=dict)
     target: float | None = None
     probes: int = 0
     cost: CostView = CostView()
@@ -97,6 +103,7 @@ class Diagnosis:
             "plan": self.plan,
             "comparison": self.comparison and self.comparison.to_dict(),
             "confirmed": self.confirmed and asdict(self.confirmed),
+            "changes": {name: counts._asdict() for name, counts in self.changes.items()},
             "target": self.target,
             "probes": self.probes,
             "cost": asdict(self.cost),
@@ -151,6 +158,8 @@ class Diagnosis:
             yield from (one_line(f"  {name}: {line}") for name, line in self.plan.items())
             yield ""
             yield from self._confirmation_lines()
+            for name, (repaired, broken) in self.changes.items():
+                yield one_line(f"  Changed first at {name}: {repaired} repaired, {broken} broken.")
         elif self.steps:
             goal = "" if self.target is None else " The target was not tested."
             yield f"\nNo protection promises a gain with these models.{goal}"
@@ -170,7 +179,7 @@ class Diagnosis:
         return rates.gain.high < 0 and not (misses_target and rates.in_review.count)
 
     def _step_lines(self) -> Iterator[str]:
-        shown = [step for step in self.steps if step.followed or step.advice]
+        shown = [step for step in self.steps if step.is_suspect or step.advice]
         header = ("Step", "Rows", "Disputed", "Overruled", "Changes result", "Advice", "Cost", "")
         if shown:
             yield "\n" + table_text([header, *map(_cells, shown)])
@@ -192,10 +201,12 @@ class Diagnosis:
             if comparison.differing and comparison.basis is None:
                 names = f"{comparison.old.name} {comparison.new.name}"
                 yield f"  To label them: agentraft batch compare {names} --draw 80 --label"
+            yield f"  For the share of right rows too: agentraft batch audit {comparison.old.name}"
+            if self.target is not None:
+                yield "  The target was not tested, because some rows are not judged."
             return
         yield f"  Right now: {_rate_text(rates.right_before)}"
-        bound = "at least " if rates.untried else ""
-        yield f"  Right with these lines: {bound}{_rate_text(rates.right)}"
+        yield f"  Right with these lines: {_rate_text(rates.right)}"
         if rates.in_review.count:
             yield f"  A human must read: {_rate_text(rates.in_review)}"
             yield f"  Wrong, and read by no human: {_rate_text(rates.wrong)}"
@@ -205,12 +216,8 @@ class Diagnosis:
             f"  {verdict} is confirmed: {100 * (gain.value or 0):+.0f} points of right rows "
             f"({100 * gain.low:+.0f} to {100 * gain.high:+.0f}). Intervals are 95 %."
         )
-        if rates.untried:
-            yield (
-                f"  The gain may be larger: in {format_count(rates.untried, 'row')} without a "
-                "right result, these lines change an effect. It has not run, so any step that "
-                "reads its result has received an empty value."
-            )
+        if comparison.has_missed_cache:
+            yield f"  {MISSED_CACHE}"
         if self.target is not None:
             reached = 1 - (rates.wrong.rate or 0)
             outcome = "meets" if reached >= self.target else "misses"
@@ -231,7 +238,7 @@ def _cells(step: StepDiagnosis) -> tuple[object, ...]:
         step.rows,
         f"{step.disputed:.0%}",
         f"{step.overruled:.0%}",
-        f"{step.harmful} of {step.followed}" if step.followed else "",
+        f"{step.harmful} of {step.followed}" if step.followed else "not tested",
         step.advice or "leave",
         f"{step.added_cost:+.0%}" if step.advice else "",
         f"in {', '.join(step.fields[:_MAX_FIELDS])}" if step.fields else "",

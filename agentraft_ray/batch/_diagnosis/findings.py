@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from agentraft_ray._core.compiler.compiled_pipeline import StepFunction
-from agentraft_ray._core.worker.output_keys import key_of
+from agentraft_ray._core.worker.output_keys import agree
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._diagnosis.prober import ProbeCall, Prober, ProbeReply
 from agentraft_ray.batch._diagnosis.stored_rows import StoredRow, read_row
@@ -18,9 +18,9 @@ from agentraft_ray.pipeline import Task
 __all__ = [
     "FIRST_SPOT_CHECKS",
     "MIN_OVERRULED",
+    "NO_TASK",
     "QUIET_ROWS",
     "StepFinding",
-    "agree",
     "examine",
     "explain_unusable",
 ]
@@ -37,6 +37,7 @@ _MIN_FOLLOWED_SHARE = 0.3
 _MAX_UNUSABLE_SHARE = 0.25
 _Z_90 = 1.282  # The one-sided quantiles of the normal distribution.
 _Z_95 = 1.645
+NO_TASK = Task("")  # The keys of a diagnosis do not read the task.
 
 
 class Overruled(NamedTuple):
@@ -56,6 +57,7 @@ class StepFinding:
         strong: The replies of the strong model.
         agreed: The rows in which the second model agrees with the stored output.
         spot_checks: The number of those rows that the strong model has answered too.
+        upheld: The number of disputes in which the strong model agrees with the stored output.
         overruled: The stored outputs that the strong model contradicts.
         shared: The number of those that the second model agrees with.
         fields: The number of overruled outputs in which each field differs.
@@ -68,6 +70,7 @@ class StepFinding:
     strong: list[ProbeReply] = field(default_factory=list)
     agreed: list[StoredRow] = field(default_factory=list)
     spot_checks: int = 0
+    upheld: int = 0
     overruled: list[Overruled] = field(default_factory=list)
     shared: int = 0
     fields: Counter[str] = field(default_factory=Counter)
@@ -112,7 +115,10 @@ class StepFinding:
     def _next_rows(self) -> list[StoredRow]:
         """The rows of the next round, or none if the rate of disputes is low or known."""
         is_round_over = self.rows % _ROUND_ROWS == 0
-        is_quiet = _wilson_bound(self.disputes, self.rows, _Z_90) < _QUIET_RATE
+        # One upheld output is a slip of the second model. Several show a task that is hard for
+        # cheap models, including the step's own.
+        slips = 1 if self.upheld == 1 else 0
+        is_quiet = _wilson_bound(self.disputes - slips, self.rows, _Z_90) < _QUIET_RATE
         if is_round_over and (is_quiet or self.disputes >= _ENOUGH_DISPUTES):
             return []
         end = self.rows - self.rows % _ROUND_ROWS + _ROUND_ROWS
@@ -132,19 +138,6 @@ def _wilson_bound(count: int, size: int, z: float) -> float:
     return (count + z * z / 2 + spread) / (size + z * z)
 
 
-async def agree(function: StepFunction, first: bytes | None, second: bytes | None) -> bool:
-    """Return True if two encoded outputs would agree in a vote. None agrees with nothing."""
-    if first is None or second is None:
-        return False
-    if first == second:
-        return True
-    try:
-        (key, _), (other, _) = [await key_of(data, function, Task("")) for data in (first, second)]
-    except Exception:  # noqa: BLE001 - as in a vote, an output of the wrong type is unusable
-        return False
-    return key is not None and key == other
-
-
 async def examine(
     prober: Prober, subjects: Sequence[Subject]
 ) -> tuple[list[StepFinding], dict[str, str]]:
@@ -160,8 +153,8 @@ async def examine(
         unusable = [reply for reply in finding.strong if reply.data is None]
         problem = "the strong model has no usable output"
         if reason := explain_unusable(problem, unusable, len(finding.strong)):
-            unmeasured[finding.subject.step.name] = reason
-    measured = [finding for finding in findings if finding.subject.step.name not in unmeasured]
+            unmeasured[finding.subject.name] = reason
+    measured = [finding for finding in findings if finding.subject.name not in unmeasured]
     return measured, unmeasured
 
 
@@ -179,26 +172,22 @@ async def _try_models(
     prober: Prober, subjects: Sequence[Subject]
 ) -> tuple[list[StepFinding], dict[str, str]]:
     """Run each step once with both models, to see whether it calls the model that it is given."""
-    requests = [
-        ProbeCall(subject.rows[0], subject.position, model)
-        for subject in subjects
-        for model in subject.models
-    ]
+    trials = [(subject, model) for subject in subjects for model in subject.models]
+    requests = [ProbeCall(subject.rows[0], subject.position, model) for subject, model in trials]
     client = prober.experiment.runner.client
     unmeasured = {}
-    for request, reply in zip(requests, await prober.run(requests), strict=True):
-        name = prober.compiled.plan.name(request.step)
+    for (subject, voter), reply in zip(trials, await prober.run(requests), strict=True):
+        name = subject.name
         if reply.entry.status != "succeeded":
-            unmeasured[name] = f"its first probe with {request.voter} failed: {reply.entry.reason}"
+            unmeasured[name] = f"its first probe with {voter} failed: {reply.entry.reason}"
             continue
         called = (await read_row(client, prober.table, reply.entry)).models[0]
-        if not called or not all(is_same_model(model, request.voter) for model in called):
+        if not called or not all(is_same_model(model, voter) for model in called):
             unmeasured[name] = "it does not call the model in ctx.voter"
-    functions = prober.compiled.functions
     findings = [
-        StepFinding(subject, replace(functions[subject.position], key=subject.key))
+        StepFinding(subject, replace(subject.function, key=subject.key))
         for subject in subjects
-        if subject.step.name not in unmeasured
+        if subject.name not in unmeasured
     ]
     return findings, unmeasured
 
@@ -214,7 +203,9 @@ async def _probe(
     disputes = []
     for (finding, row), reply in zip(rows, await prober.run(requests), strict=True):
         finding.second.append(reply)
-        if await agree(finding.function, row.outputs[finding.subject.position], reply.data):
+        if await agree(
+            finding.function, NO_TASK, row.outputs[finding.subject.position], reply.data
+        ):
             finding.agreed.append(row)
         else:
             disputes.append((finding, row))
@@ -233,11 +224,13 @@ async def _arbitrate(
         finding.strong.append(reply)
         finding.spot_checks += is_spot_check
         stored = row.outputs[finding.subject.position]
-        if reply.data is None or await agree(finding.function, stored, reply.data):
+        is_upheld = await agree(finding.function, NO_TASK, stored, reply.data)
+        finding.upheld += is_upheld and not is_spot_check
+        if reply.data is None or is_upheld:
             continue
         finding.overruled.append(Overruled(row, reply.data))
         finding.shared += is_spot_check
         function = finding.function
         values = decode_output(stored), decode_output(reply.data)
-        names = differing_fields(*values, function.key, Task(""), function.output_type.shape)
+        names = differing_fields(*values, function.key, NO_TASK, function.output_type.shape)
         finding.fields.update(filter(None, names))

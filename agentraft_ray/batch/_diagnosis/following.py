@@ -5,23 +5,24 @@ value run again. A step that errs at random would make every earlier change look
 step is also run with the strong model on both inputs.
 """
 
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from graphlib import TopologicalSorter
 
 from agentraft_ray._batch_table.entry import Entry
 from agentraft_ray._core.compiler.versions import runs_code
+from agentraft_ray._core.worker.output_keys import agree
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import is_same_value
-from agentraft_ray.batch._diagnosis.findings import StepFinding, agree
+from agentraft_ray.batch._diagnosis.findings import NO_TASK, StepFinding
 from agentraft_ray.batch._diagnosis.prober import ProbeCall, Prober
 from agentraft_ray.batch._diagnosis.stored_rows import StoredRow
 from agentraft_ray.batch._diagnosis.subjects import can_run_alone
 from agentraft_ray.errors import NonRetryableError
-from agentraft_ray.pipeline import Task
 from agentraft_ray.pipeline._placeholders import value_of
 
-__all__ = ["MAX_FOLLOWED", "follow"]
+__all__ = ["MAX_FOLLOWED", "follow", "needs_receipts"]
 
 _FIRST_FOLLOWED = 3
 MAX_FOLLOWED = 10
@@ -32,40 +33,74 @@ class _Change:
     """A row with the outputs that differ from its stored ones.
 
     Attributes:
-        is_harmful: Whether the change has reached an effect, or a step that fails or cannot run.
+        has_receipts: See `ProbeCall`.
+        is_harmful: Whether the change has reached the result, an effect, or a step that fails or
+            cannot run.
     """
 
-    finding: StepFinding
     row: StoredRow
     outputs: dict[int, bytes]
+    has_receipts: bool = True
     is_harmful: bool = False
 
 
 async def follow(prober: Prober, findings: Sequence[StepFinding]) -> None:
     """Set `StepFinding.followed`. A step whose first changes all reach the result needs no more."""
-    pipeline = prober.compiled.pipeline
-    last = len(pipeline) - 1
-    parents = {step: pipeline.parents(step) for step in range(len(pipeline))}
-    by_step = {finding.subject.position: finding for finding in findings}
-    suspects = [finding for finding in findings if finding.is_suspect]
+    # A graph cannot continue from a replaced update, so the errors of a node count as harmful.
+    suspects = [
+        finding for finding in findings if finding.is_suspect and not finding.subject.step._is_node
+    ]
     for limit in (_FIRST_FOLLOWED, MAX_FOLLOWED):
-        changes = [
-            _Change(finding, row, {finding.subject.position: data})
+        changes = {
+            _Change(row, {finding.subject.position: data}): finding
             for finding in suspects
             for row, data in finding.overruled[len(finding.followed) : limit]
-        ]
-        for step in TopologicalSorter(parents).static_order():
-            reached = [change for change in changes if _is_read(prober, change, step)]
-            await _run_step(prober, step, by_step, reached)
-        for change in changes:
-            change.finding.followed.append(change.is_harmful or last in change.outputs)
+        }
+        await _propagate(prober, findings, changes)
+        for change, finding in changes.items():
+            finding.followed.append(change.is_harmful)
         suspects = [finding for finding in suspects if not all(finding.followed)]
+
+
+async def needs_receipts(
+    prober: Prober, findings: Sequence[StepFinding], rows: Sequence[StoredRow]
+) -> bool:
+    """Return True if a row ends differently when its effects return empty values.
+
+    In the confirmation, every effect that the plan changes returns such a value.
+    """
+    by_effect = defaultdict(list)
+    for row in rows:
+        for name in {effect.name for effect in row.entry.effects if effect.result != "null"}:
+            by_effect[name].append(row)
+    tested = {row for acting in by_effect.values() for row in acting[:_FIRST_FOLLOWED]}
+    changes = [_Change(row, {}, has_receipts=False) for row in rows if row in tested]
+    await _propagate(prober, findings, changes)
+    return any(change.is_harmful for change in changes)
+
+
+async def _propagate(
+    prober: Prober, findings: Sequence[StepFinding], changes: Collection[_Change]
+) -> None:
+    """Run the steps that each change reaches, and set its `is_harmful`."""
+    pipeline = prober.compiled.pipeline
+    parents = {step: pipeline.parents(step) for step in range(len(pipeline))}
+    by_step = {finding.subject.position: finding for finding in findings}
+    for step in TopologicalSorter(parents).static_order():
+        if reached := [change for change in changes if _is_read(prober, change, step)]:
+            await _run_step(prober, step, by_step, reached)
+    for change in changes:
+        change.is_harmful |= len(pipeline) - 1 in change.outputs
 
 
 def _is_read(prober: Prober, change: _Change, step: int) -> bool:
     """Return True if a step may read a value that has changed."""
     plan = prober.compiled.plan
     changed = [earlier for earlier in change.outputs if plan.depends_on(step, earlier)]
+    # The effects of a child run have the names of the child's steps.
+    may_act = step in change.row.parents or _list_effects(change.row.entry, plan.name(step))
+    if may_act and not (change.has_receipts or change.is_harmful):
+        return True
     if change.is_harmful or not changed:
         return False
     declared = prober.compiled.pipeline.block[step]
@@ -78,7 +113,7 @@ def _is_read(prober: Prober, change: _Change, step: int) -> bool:
     )
     try:
         return not all(
-            is_same_value(value_of(name, Task(""), old), value_of(name, Task(""), new))
+            is_same_value(value_of(name, NO_TASK, old), value_of(name, NO_TASK, new))
             for name in declared._prompt.placeholders
             if name in old or name.partition(".")[0] in old
         )
@@ -98,13 +133,16 @@ async def _run_step(
     finding = findings.get(step)
     function = finding.function if finding else replace(prober.compiled.functions[step], key=None)
     replies = await prober.run(
-        [ProbeCall(change.row, step, "", change.outputs) for change in changes]
+        [
+            ProbeCall(change.row, step, "", change.outputs, has_receipts=change.has_receipts)
+            for change in changes
+        ]
     )
     differing = list[tuple[_Change, bytes | None]]()
     for change, reply in zip(changes, replies, strict=True):
         if _list_effects(reply.entry) != _list_effects(change.row.entry, declared.name):
             change.is_harmful = True
-        elif not await agree(function, change.row.outputs[step], reply.data):
+        elif not await agree(function, NO_TASK, change.row.outputs[step], reply.data):
             differing.append((change, reply.data))
     if finding is not None and finding.is_suspect:
         differing = await _without_noise(prober, finding, differing)
@@ -128,7 +166,7 @@ async def _without_noise(
     return [
         outcome
         for outcome, old, new in zip(differing, before, after, strict=True)
-        if not await agree(finding.function, old.data, new.data)
+        if not await agree(finding.function, NO_TASK, old.data, new.data)
     ]
 
 

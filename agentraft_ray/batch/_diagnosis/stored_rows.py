@@ -1,6 +1,7 @@
 """The rows that a diagnosis probes, with the stored output, cost and models of each step."""
 
 import contextlib
+import dataclasses
 import heapq
 from collections import defaultdict
 from dataclasses import dataclass
@@ -9,16 +10,20 @@ from statistics import fmean
 from msgspec.structs import replace
 
 from agentraft_ray._batch_table.entry import Entry
+from agentraft_ray._batch_table.experiments import read_experiments
 from agentraft_ray._batch_table.table import BatchTable
-from agentraft_ray._core.protocol.data.records import CallRecorded, StepCommitted
+from agentraft_ray._core.protocol.data.records import CallRecorded, RunAdmitted, StepCommitted
 from agentraft_ray._core.protocol.data.values import TaskRecord
+from agentraft_ray._core.protocol.state.nodes import node_key
+from agentraft_ray._core.protocol.state.run_state import RunState
+from agentraft_ray._node_runs import list_nodes_by_step
 from agentraft_ray._util.identity import digest
 from agentraft_ray.client import Client
 from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["MAX_ROWS", "MIN_ROWS", "RowSample", "StoredRow", "draw_rows", "read_row"]
+__all__ = ["MAX_ROWS", "MIN_ROWS", "RowSample", "StoredRow", "draw_rows", "read_row", "read_visit"]
 
 MIN_ROWS = 20
 MAX_ROWS = 120
@@ -34,6 +39,9 @@ class StoredRow:
         models: The names of the models in the steps' recorded calls. It omits the steps whose
             outputs a human has entered.
         parents: The steps that have started a child run or a checked node.
+        visits: The child runs of each checked node that are committed, by step and node.
+        node: The checked node if this is the result of `read_visit`, or "".
+        visit: The task of that node's visit.
     """
 
     entry: Entry
@@ -42,6 +50,9 @@ class StoredRow:
     costs: dict[int, Cost]
     models: dict[int, set[str]]
     parents: set[int]
+    visits: dict[int, dict[str, list[str]]]
+    node: str = ""
+    visit: TaskRecord | None = None
 
 
 @dataclass(frozen=True)
@@ -70,14 +81,18 @@ async def draw_rows(
 ) -> RowSample:
     """Draw the same random rows in every call. If `confirms`, at least half of the rows remain.
 
+    These include the rows of earlier confirmations, which so stay valid if the batch changes.
+
     Raises:
         InvalidConfig: Too few of them have succeeded with this version of the pipeline.
     """
+    tried = await _read_confirming_keys(client, table) if confirms else set()
     ended = 0
     drawn = list[Entry]()
     async for chunk in table.scan(("succeeded", "failed", "waiting")):
         entries = [entry for entry in chunk if entry.has_ended and not entry.is_gone]
         ended += len(entries)
+        entries = [entry for entry in entries if entry.key not in tried]
         drawn = heapq.nsmallest(MAX_ROWS, drawn + entries, key=_rank)
     drawn = drawn[: ended // 2 if confirms else ended]
     rows = []
@@ -97,29 +112,70 @@ async def draw_rows(
     return RowSample(rows, frozenset(entry.key for entry in drawn), ended - len(drawn))
 
 
+async def _read_confirming_keys(client: Client, table: BatchTable) -> set[str]:
+    keys = set[str]()
+    for name, head in (await read_experiments(client.logs, table.name, await table.head())).items():
+        if head.origin is not None and head.origin.is_confirmation:
+            async for entries in BatchTable(client.logs, name).scan():
+                keys.update(entry.key for entry in entries)
+    return keys
+
+
 def _rank(entry: Entry) -> bytes:
     return digest((entry.id or entry.key).encode(errors="replace"))
 
 
 async def read_row(client: Client, table: BatchTable, entry: Entry) -> StoredRow:
     """Read the log of a row or of a probe. Raises RunExpired and RunNotFound."""
-    run_id = table.run_id(entry)
-    if (task := (await client.logs.tasks([run_id])).get(run_id)) is None:
-        raise RunNotFound(f"Run {run_id} was not found in the store.", run_id=run_id)
-    task = replace(entry.relocate_files(task), is_graded=False)
-    row = StoredRow(entry, task, {}, {}, defaultdict(set), set())
+    return await _read_run(client, table.run_id(entry), entry)
+
+
+async def read_visit(client: Client, row: StoredRow, step: int, node: str) -> StoredRow:
+    """Return a row in which one random visit of a node takes the place of its graph's step.
+
+    Several visits of one row would be no independent trials.
+    """
+    run_id = min(row.visits[step][node], key=lambda run_id: digest(run_id.encode()))
+    visit = await _read_run(client, run_id, row.entry)
+    task = visit.task
+    return dataclasses.replace(
+        row,
+        outputs={step: visit.outputs[0]},
+        costs={step: visit.costs[0]},
+        models={step: visit.models[0]},
+        node=node,
+        visit=TaskRecord(task.goal, task.inputs, "", visit=task.visit, enums=task.enums),
+    )
+
+
+async def _read_run(client: Client, run_id: str, entry: Entry) -> StoredRow:
+    admitted = await client.logs.with_node_inputs(await client.logs.first_record(run_id))
+    assert isinstance(admitted, RunAdmitted)
+    task = replace(entry.relocate_files(admitted.task), is_graded=False)
+    row = StoredRow(entry, task, {}, {}, defaultdict(set), set(), {})
     async for state, record in client.logs.replay(run_id):
         match record:
             case StepCommitted(certificate=verdict):
+                chosen = state.decisions.choice(verdict.step, record.output.digest)
+                if chosen is not None and chosen.edited_by is not None:
+                    if len(row.outputs) == state.plan.size:
+                        break  # A correction of the finished row would hide the pipeline's errors.
+                    row.models.pop(verdict.step, None)
                 data = await payload_data(client.logs, run_id, record.output, state.index)
                 if row.outputs.get(verdict.step) != data:  # Otherwise only a new check has run.
                     row.outputs[verdict.step] = data
                     row.costs[verdict.step] = record.cost.less(verdict.cost or FREE)
-                chosen = state.decisions.choice(verdict.step, record.output.digest)
-                if chosen is not None and chosen.edited_by is not None:
-                    row.models.pop(verdict.step, None)
+                    row.visits[verdict.step] = _list_visits(state, verdict.step)
             case CallRecorded(kind="run"):
                 row.parents.add(record.step)
             case CallRecorded(details=details) if details and details.kind == "model":
                 row.models[record.step].add(details.name)
     return row
+
+
+def _list_visits(state: RunState, step: int) -> dict[str, list[str]]:
+    visits = defaultdict(list)
+    for visit in list_nodes_by_step(state).get(step, ()):
+        if visit.status == "committed":
+            visits[node_key(visit.name)].append(visit.run_id)
+    return visits

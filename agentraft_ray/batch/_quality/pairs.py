@@ -47,6 +47,7 @@ _EXPIRED = "whose log has expired"
 _EDITED = "that a reviewer has changed at a step that cannot be compared"
 _ASKED = "whose result depends on a human's answer or refusal"
 _FAILED_OR_REVIEWED = "that fail in one version, and go to review in the other"
+_NO_RECEIPT = "that fail without the result of a changed effect"
 _UNTRIED = "that a reviewer has changed, and that went wrong without that change"
 # This many rows are sorted together. A larger window needs more temporary space, but reads the
 # pages of batches with different orders less often.
@@ -291,8 +292,8 @@ class PairReader:
                 if isinstance(pair := await self._rewind_to_first_edit(sides), str):
                     reason = pair
                     is_unknown = True
-                elif reason := _find_outcome_problem(pair):
-                    is_unknown = pair.old.own.status != pair.new.own.status
+                elif reason := self._find_outcome_problem(pair):
+                    is_unknown = reason == _NO_RECEIPT or pair.old.own.status != pair.new.own.status
                 else:
                     pairs.append(pair)
             if reason:
@@ -409,6 +410,23 @@ class PairReader:
             return _problem(old.digests, new.digests)
         return ""
 
+    def _find_outcome_problem(self, pair: Pair) -> str:
+        """Return why the outcomes of a row cannot be compared, or ""."""
+        statuses = {side.own.status for side in pair}
+        if "unknown" in statuses:
+            return NO_OUTCOME
+        if statuses == {"failed", "in_review"}:  # Neither has shipped, but a review gives a result.
+            return _FAILED_OR_REVIEWED
+        if pair.new.own.status == "failed" and self.lacks_receipt(pair):
+            return _NO_RECEIPT
+        return ""
+
+    def lacks_receipt(self, pair: Pair) -> bool:
+        """Return True if the new output may contain the empty result of an imitated effect."""
+        origin = self.new_head.origin
+        has_new_effect = not set(pair.old.effects).issuperset(pair.new.effects)
+        return origin is not None and origin.needs_receipts and has_new_effect
+
     def get_grader(self, pair: Pair) -> Grader:
         """Return the grader of the step at which a row is compared."""
         spec = pair.new.spec
@@ -424,6 +442,8 @@ class PairReader:
             if old != "right":
                 raise
             new = "wrong"  # The new version has lost a class.
+        if new == "wrong" and self.lacks_receipt(pair) and pair.new.mark not in answer.marks:
+            new = "unmeasured"  # Only a human can judge the row, by the arguments of its effects.
         if old == new == "right" and pair.has_other_effects:  # A value does not judge effects.
             old = old if pair.old.mark in answer.marks else "unmeasured"
             new = new if pair.new.mark in answer.marks else "unmeasured"
@@ -455,16 +475,6 @@ class PairReader:
             )
         except UNGRADABLE:
             return "unmeasured"
-
-
-def _find_outcome_problem(pair: Pair) -> str:
-    """Return why the outcomes of a row cannot be compared, or ""."""
-    statuses = {side.own.status for side in pair}
-    if "unknown" in statuses:
-        return NO_OUTCOME
-    if statuses == {"failed", "in_review"}:  # Neither has shipped, but a review gives a result.
-        return _FAILED_OR_REVIEWED
-    return ""
 
 
 def _depends_on_answer(old: Questions, new: Questions) -> bool:
