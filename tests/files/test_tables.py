@@ -228,6 +228,22 @@ def test_second_table_is_named(name: str, header: str) -> None:
         read(save_sheets(**sheets))
 
 
+def test_table_beside_an_export_is_named() -> None:
+    export = {"results": [["row", "tags"], [1, "[2]"]], "tags": [["row", "tags", "n"], [1, 2, 1]]}
+    assert read_cells(save_sheets(**export)) == [[1, "[2]"]]
+    for added in ([["a"], [2]], export["results"]):
+        with pytest.raises(InvalidConfig, match="'added'"):
+            read(save_sheets(**export, added=added))
+
+
+def test_formula_that_is_calculated_only_on_request_is_named() -> None:
+    with xlsxwriter.Workbook("a.xlsx") as book:
+        book.set_calc_mode("manual")
+        book.add_worksheet().write_column(0, 0, ["a", "=1+1"])
+    with pytest.raises(InvalidConfig, match="A2"):
+        read("a.xlsx")
+
+
 def test_hidden_sheets_charts_and_short_notes_are_skipped() -> None:
     with xlsxwriter.Workbook("a.xlsx") as book:
         chart = book.add_chart({"type": "bar"})
@@ -242,14 +258,14 @@ def test_hidden_sheets_charts_and_short_notes_are_skipped() -> None:
 
 def test_uncalculated_formula_is_named() -> None:
     rows = [["count", "double"], [3, "=2*A2"]]
-    with pytest.raises(InvalidConfig, match="without a result in B2"):
+    with pytest.raises(InvalidConfig, match="may be outdated in B2"):
         read(save_sheets(one=rows))
     book = openpyxl.Workbook()
     book.calculation.fullCalcOnLoad = False
     for row in [["count"], [3], ["=2*A2"]]:
         book.active.append(row)
     book.save("a.xlsx")
-    with pytest.raises(InvalidConfig, match="without a result in A3"):
+    with pytest.raises(InvalidConfig, match="may be outdated in A3"):
         read("a.xlsx")
 
 

@@ -47,6 +47,11 @@ class _Sheet(NamedTuple):
         """Return True if the sheet has enough rows for a header and a record."""
         return len(list(islice(filterfalse(is_blank, self.rows()), 2))) == 2
 
+    def lists_items(self, results: _Sheet) -> bool:
+        """Return True if the sheet has the items of a list in an export's first sheet."""
+        header, other = (next(sheet.rows(), [""]) for sheet in (self, results))
+        return str(other[0]).startswith(ROW_COLUMN) and other[0] in header and header != other
+
 
 def read_workbook(file: TableFile, columns: Columns) -> Records:
     """Yield the records of the only visible table. An empty cell is None."""
@@ -78,8 +83,14 @@ def _load(file: TableFile, columns: Columns) -> tuple[_Sheet, dict[str, str]]:
                 and sheet.typ == calamine.SheetTypeEnum.WorkSheet
             ]
             first = load(names[0])
-            unread = [] if columns.is_verbatim or _is_export(names[0], first) else names[1:]
-            if others := [name for name in unread if load(name).has_table()]:
+            is_export = names[0] == RESULTS_SHEET
+            others = [
+                name
+                for name in ([] if columns.is_verbatim else names[1:])
+                if (other := load(name)).has_table()
+                and not (is_export and other.lists_items(first))
+            ]
+            if others:
                 raise _several_sheets_error(file.name, [names[0], *others])
             list_rows = (
                 load(LONG_LISTS_SHEET).rows() if LONG_LISTS_SHEET in book.sheet_names else ()
@@ -90,11 +101,6 @@ def _load(file: TableFile, columns: Columns) -> tuple[_Sheet, dict[str, str]]:
             'and without stray cells, or as "CSV UTF-8".'
         ) from error
     return first, {row[0]: "".join(map(str, row[1:])) for row in list_rows}
-
-
-def _is_export(name: str, sheet: _Sheet) -> bool:
-    """Return True for the first sheet of an export with lists, whose other sheets repeat them."""
-    return name == RESULTS_SHEET and str(next(sheet.rows(), [""])[0]).startswith(ROW_COLUMN)
 
 
 def _several_sheets_error(table: str, names: list[str]) -> InvalidConfig:
@@ -112,8 +118,9 @@ def _read_rows(sheet: _Sheet, long_lists: dict[str, str], table: str) -> Records
     for (number, column), address in doubts.uncalculated.items():
         if not any(number in rows and column in columns for rows, columns in totals):
             raise InvalidConfig(
-                f"The formulas of {table} must be calculated, got one without a result in "
-                f"{address}. Open the file in a spreadsheet, recalculate it and save it."
+                f"The formulas of {table} must be calculated, got one that may be outdated in "
+                f"{address}. Open the file in a spreadsheet, recalculate it, and save it with "
+                "automatic calculation."
             )
     for number, row in enumerate(sheet.rows(), 1):
         left = 1 + sheet.cells.start[1]

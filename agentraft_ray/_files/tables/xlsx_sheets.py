@@ -32,8 +32,8 @@ class XlsxSheet(NamedTuple):
 
     Attributes:
         totals: The rows and the columns of the totals below each of its tables.
-        is_stale: Whether the stored results of formulas are placeholders, which a spreadsheet
-            replaces when it opens the file.
+        is_stale: Whether the stored results of formulas may be placeholders, because the file
+            was saved without calculating them.
     """
 
     content: bytes
@@ -53,8 +53,15 @@ class XlsxSheet(NamedTuple):
             content = archive.read(path)
         except KeyError, ET.ParseError:
             return None
-        flags = [settings.get("fullCalcOnLoad") for settings in book.iterfind("{*}calcPr")]
-        return cls(content, totals, "1" in flags or "true" in flags)
+        is_stale = any(
+            settings.get("fullCalcOnLoad") in ("1", "true")
+            or (
+                settings.get("calcMode") == "manual"
+                and settings.get("calcOnSave") in ("0", "false")
+            )
+            for settings in book.iterfind("{*}calcPr")
+        )
+        return cls(content, totals, is_stale)
 
     def find_doubts(self) -> Doubts:
         """Return the cells that calamine may misread. Raises `ET.ParseError`."""

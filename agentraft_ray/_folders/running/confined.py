@@ -117,19 +117,23 @@ def _host_mounts(
     )
     tools += toolchains.version_files(original)
     depth = rules_of(copy.folder).prefix.count(b"/")  # The number of parents in its repository.
-    tools += toolchains.pytest_settings(original.parents[:depth])
+    settings = list(toolchains.pytest_settings(original.parents[:depth]))
+    tools += settings
     if program is not None and (script := toolchains.find_script(command)):
         tools.append(script)
     if access.network:
         tools += [Path(os.environ[it]) for it in CERTIFICATE_VARIABLES if os.environ.get(it)]
     else:  # With a network, a tool downloads what it lacks, and must be able to store it.
         tools += toolchains.package_caches()
-    return visible_paths(
+    mounts = visible_paths(
         tools,
         read=granted_paths(access.read, original),
         write=granted_paths(access.write, original),
         network=access.network,
     )
+    # pytest warns if it cannot write its cache beside its settings, and warnings may be errors.
+    caches = sorted({file.with_name(".pytest_cache") for file in settings})
+    return mounts + [Mount("--tmpfs", "", path) for path in caches if _is_in_memory(path, mounts)]
 
 
 def _own_modules(root: Path) -> set[str]:

@@ -20,15 +20,21 @@ _SETTINGS_NAME = re.compile(r".*(conf.*|rc|\.(ini|cfg|toml|json|ya?ml))")
 
 
 def find_named_files(command: Sequence[str], find_file: Callable[[str], str | None]) -> set[str]:
-    """Return a command's scripts and settings, but not the files that it only examines.
+    """Return a command's scripts, tests and settings, but not the files that it only examines.
 
     Args:
         command: The program and its arguments.
         find_file: Returns the folder's path for a word, or None if the word is not a file.
     """
     words = list(_split_words(command))
-    named = map(find_file, [*_list_scripts(words, find_file), *_list_settings(words)])
-    return set(filter(None, named))
+    directories = ["", *(word for previous, word in pairwise(words) if previous == "cd")]
+
+    def find(word: str) -> set[str]:
+        paths = (find_file(os.path.join(directory, word)) for directory in directories)
+        return set(filter(None, paths))
+
+    named = [*_list_scripts(words, find), *_list_settings(words), *_list_tests(words)]
+    return set[str]().union(*map(find, named))
 
 
 def uses_make(command: Sequence[str]) -> bool:
@@ -52,7 +58,7 @@ def _split_words(command: Sequence[str]) -> Iterator[str]:
             yield from word.split()
 
 
-def _list_scripts(words: Sequence[str], find_file: Callable[[str], str | None]) -> Iterator[str]:
+def _list_scripts(words: Sequence[str], find: Callable[[str], set[str]]) -> Iterator[str]:
     expects_script = True
     for previous, word in pairwise(["", *words]):
         if _SHELL_SEPARATOR.fullmatch(word):
@@ -65,7 +71,7 @@ def _list_scripts(words: Sequence[str], find_file: Callable[[str], str | None]) 
             expects_script = word == "coverage"
         elif word in _SYNTAX_CHECKS:
             expects_script = False
-        elif find_file(word):
+        elif find(word):
             yield word
             expects_script = previous in _OPTIONS_WITH_VALUE
         else:
@@ -74,6 +80,16 @@ def _list_scripts(words: Sequence[str], find_file: Callable[[str], str | None]) 
                 or _LAUNCHER.fullmatch(os.path.basename(word))
                 or _LAUNCHER_ARGUMENT.fullmatch(word)
             )
+
+
+def _list_tests(words: Sequence[str]) -> Iterator[str]:
+    """Yield the arguments of pytest, unless they may be source files with doctests."""
+    is_pytest = False
+    for word in () if "--doctest-modules" in words else words:
+        if is_pytest and not _SHELL_SEPARATOR.fullmatch(word):
+            yield from re.findall(r"^(.*\.py)(?:::|$)", word)
+        else:
+            is_pytest = os.path.basename(word) == "pytest"
 
 
 def _list_settings(words: Sequence[str]) -> Iterator[str]:

@@ -18,7 +18,15 @@ from agentraft_ray._folders.value import Folder, entries_of, original_path
 
 _USUAL_TESTS = (
     *("test/", "tests/", "__tests__/", "spec/", "test.*", "tests.py", "test_*.*", "*_test.*"),
-    *("*.test.*", "*.spec.*", "*_spec.rb", "*.snap"),
+    *(
+        "test-*.*js",
+        "*-test.*js",
+        "*.test.*",
+        "*.spec.*[jt]s",
+        "*.spec.[jt]sx",
+        "*_spec.rb",
+        "*.snap",
+    ),
 )
 # Test runners load these files without being told to, and each can skip or replace the tests.
 _RUNNER_FILES = (

@@ -3,6 +3,7 @@
 import copy
 import dataclasses
 from collections.abc import Iterator, Mapping
+from itertools import zip_longest
 from typing import Any
 
 from langgraph.types import Overwrite
@@ -60,6 +61,10 @@ def _content(part: Any) -> Any:
     return part if isinstance(part, list | dict | set) else read_fields(part)
 
 
+def _list_ids(messages: list[Any]) -> list[Any]:
+    return [read_fields(message).get("id") for message in messages]
+
+
 class NodeInput:
     """A node's own copy of the graph's state, so that a parallel node is not blamed for a change.
 
@@ -106,24 +111,24 @@ class NodeInput:
 
     def _loses_message(self, key: str, output: Any) -> bool:
         messages, copies = self._conversations[key]
-        present = set(map(id, messages))
-        changed = {
-            getattr(message.value, "id", None)
-            for message in copies
-            if message.is_changed() or not (self._is_model or id(message.value) in present)
-        }
-        originals = {id(message.value) for message in copies}
-        has_additions = not self._is_model and not present <= originals
-        if not changed and not has_additions:
+        originals = [message.value for message in copies]
+        if self._is_model:
+            messages = originals
+        changed = [
+            message
+            for message, before in zip_longest(messages, copies)
+            if before is None or message is not before.value or before.is_changed()
+        ]
+        if not changed:
             return False
-        writes = list(self._writes(output, key))
-        for write in writes:
+        returned: list[Any] = []
+        for write in self._writes(output, key):
             if isinstance(write, Overwrite):
                 return False
-            # The reducer replaces or removes each message whose id is returned.
-            returned = write if isinstance(write, list) else [write]
-            changed -= {read_fields(message).get("id") for message in returned}
-        return bool(changed) or not writes
+            returned += write if isinstance(write, list) else [write]
+        # The reducer replaces a message that has a known id, and appends any other message.
+        keeps_order = _list_ids(messages[: len(originals)]) == _list_ids(originals)
+        return not keeps_order or any(message not in returned for message in changed)
 
     def _writes(self, output: Any, key: str) -> Iterator[Any]:
         writes = list_writes(output, is_root=ROOT in self._channels)

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -118,6 +119,18 @@ async def test_pytest_finds_the_settings_of_its_repository(home: Path, settings:
     package = write(top / "packages/calc", {"calc.py": BUGGY, "test_calc.py": TEST})
     check = CommandVerifier([PYTHON, "-m", "pytest", "--disable-plugin-autoload", "-q"])
     assert "exited with 5" in (await hint_for(package, check, {"calc.py": FIXED}) or "")
+
+
+@needs_sandbox
+async def test_pytest_can_write_its_cache_above_the_folder() -> None:
+    settings = {".git/HEAD": "", "pytest.ini": "[pytest]\nfilterwarnings = error"}
+    check = CommandVerifier([PYTHON, "-m", "pytest", "--disable-plugin-autoload", "-q"])
+    # In the sandbox, the temporary directory is writable anyway.
+    (build := Path(agentraft_ray.__file__).parents[1] / "build").mkdir(exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=build) as top:
+        package = write(Path(top), settings) / "calc"
+        write(package, {"calc.py": BUGGY, "test_calc.py": TEST})
+        assert await hint_for(package, check, {"calc.py": FIXED}) is None
 
 
 PYPROJECT = "[project]\nname = 'calc'\n"

@@ -1,5 +1,6 @@
 """The files that a check protects without being told."""
 
+import os
 import shlex
 
 import pytest
@@ -9,6 +10,7 @@ from agentraft_ray.verifier import CommandVerifier
 from tests.folders.running.projects import hint_for, write
 
 FILES = {"check.py", "run.sh", "calc.py", "calc.c", "ci.ini", "ci.mk", "vite.ci.config.js", "args"}
+FILES |= {"ci/all.sh"}
 
 
 @pytest.mark.parametrize(
@@ -19,7 +21,9 @@ FILES = {"check.py", "run.sh", "calc.py", "calc.c", "ci.ini", "ci.mk", "vite.ci.
         ("python -m coverage run check.py", "check.py"),
         ("python -m check", "check.py"),
         ("bash -ec 'mypy calc.py && ./run.sh\npython check.py'", "check.py run.sh"),
-        ("pytest -c ci.ini @args calc.py", "args ci.ini"),
+        ("pytest -c ci.ini @args --doctest-modules calc.py", "args ci.ini"),
+        ("python -m pytest -q check.py::test_add", "check.py"),
+        ("sh -c 'cd ci && ./all.sh'", "ci/all.sh"),
         ("npx vitest --config=vite.ci.config.js", "vite.ci.config.js"),
         ("make -f ci.mk test", "ci.mk"),
         ("uv run --frozen mypy --strict calc.py", ""),
@@ -30,7 +34,7 @@ FILES = {"check.py", "run.sh", "calc.py", "calc.c", "ci.ini", "ci.mk", "vite.ci.
 )
 def test_scripts_and_settings_are_found(command, named):
     def find_file(word):
-        return name if (name := word.removeprefix("./")) in FILES else None
+        return name if (name := os.path.normpath(word)) in FILES else None
 
     assert sorted(find_named_files(shlex.split(command), find_file)) == named.split()
 

@@ -88,6 +88,21 @@ async def test_change_is_kept_or_named(edit, update, schema, checks):
         assert "in place" in str(result.error)
 
 
+@pytest.mark.parametrize("position", [0, 1])
+@pytest.mark.parametrize("returns_state", [False, True])
+async def test_added_message_is_kept_in_its_place_or_named(position, returns_state):
+    def add(state):
+        state["messages"].insert(position, AIMessage("added"))
+        return state if returns_state else {"messages": [AIMessage("Done")]}
+
+    graph = StateGraph(Plain).add_sequence([add, show]).add_edge(START, "add").compile()
+    result = await run(graph, None)
+    if returns_state and position:
+        assert result.output == graph.invoke(prompt(None))["note"]
+    else:
+        assert "in place" in str(result.error)
+
+
 async def test_parallel_node_is_not_blamed():
     has_changed = threading.Event()
     has_read = threading.Event()
