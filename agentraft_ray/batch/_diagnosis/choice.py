@@ -32,7 +32,8 @@ class Score(NamedTuple):
 
 
 def _mean_usd(replies: Sequence[ProbeReply], forecast: float) -> float:
-    costs = [reply.entry.cost.cost().usd for reply in replies if reply.data is not None]
+    exact = [reply for reply in replies if reply.data is not None and not reply.is_estimated]
+    costs = [reply.entry.cost.cost().usd for reply in exact]
     known = [usd for usd in costs if usd is not None]
     return max(fmean(known) if known else forecast, _MIN_USD)
 

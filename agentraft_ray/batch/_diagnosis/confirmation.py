@@ -87,7 +87,7 @@ async def grade_confirmation(
             old, new = await reader.grade_pair(Pair(*sides))
             is_audited = pair.old.entry.position in audit.ranks
             row = _GradedRow(old, new, pair.new.own.status == "in_review", is_audited, "")
-            if row.change:
+            if row.change and not row.is_in_review:  # A review does not break a row.
                 row = row._replace(
                     step=await _find_first_dispute(reader, pair, protected, findings)
                 )

@@ -65,7 +65,7 @@ class Diagnosis:
             the `harmful` ones among them, the overruled `fields`, an `advice` and its `added_cost`.
         unmeasured: The reason for each step or field that could not be measured, by name.
         plan: The arguments to add to each `Step` or `Node`, as source code, by name. It is
-            kept if the confirmation shows a loss, so check the `gain` or the comparison's verdict.
+            kept if the confirmation shows a loss, so check the `gain` and the `changes`.
         pipeline: The pipeline with these arguments, or None if the plan is empty.
         comparison: The experiment that has tried `pipeline` on other rows, or None.
         confirmed: Its rates, or None. They need an answer or a label for each of its rows, or for
@@ -76,6 +76,7 @@ class Diagnosis:
         target: The `target` of the call.
         probes: The number of times that a step or the judge has run alone.
         cost: The cost of the probes and of the confirmation, including earlier calls.
+        is_cost_estimated: Whether `cost` includes estimates, as for replies that a kill has lost.
         pause: The reason why the diagnosis has stopped before its end, or "".
     """
 
@@ -90,6 +91,7 @@ class Diagnosis:
     target: float | None = None
     probes: int = 0
     cost: CostView = CostView()
+    is_cost_estimated: bool = False
     pause: str = ""
     # The relative cost and the share of overruled rows, after each further vote.
     _curve: tuple[tuple[float, float], ...] = field(default=(), repr=False)
@@ -107,6 +109,7 @@ class Diagnosis:
             "target": self.target,
             "probes": self.probes,
             "cost": asdict(self.cost),
+            "is_cost_estimated": self.is_cost_estimated,
             "pause": self.pause,
         }
 
@@ -144,18 +147,15 @@ class Diagnosis:
     def _lines(self) -> Iterator[str]:
         if self.probes:
             probes = format_count(self.probes, "probe")
-            yield f"{probes}. Total cost: {cost_text(self.cost)}. No effect has run."
+            cost = cost_text(self.cost) + (" (partly estimated)" if self.is_cost_estimated else "")
+            yield f"{probes}. Total cost: {cost}. No effect has run."
         else:
             yield self.forecast
         yield from self._step_lines()
         for name, reason in self.unmeasured.items():
             yield one_line(f"Unmeasured: {name}, because {reason.rstrip('.')}.")
         if self.plan:
-            if self._is_plan_worse:
-                yield "\nDo not add these arguments, because they have made the results worse:"
-            else:
-                yield "\nAdd these arguments to the steps:"
-            yield from (one_line(f"  {name}: {line}") for name, line in self.plan.items())
+            yield from self._plan_lines()
             yield ""
             yield from self._confirmation_lines()
             for name, (repaired, broken) in self.changes.items():
@@ -170,6 +170,24 @@ class Diagnosis:
             yield one_line(f"The diagnosis is paused: {self.pause}")
             yield "Repeat it to continue. No reply is paid for twice."
 
+    def _plan_lines(self) -> Iterator[str]:
+        # The strong model may be better at one step, and worse at another.
+        harmful = [name for name, counts in self.changes.items() if counts.broken > counts.repaired]
+        helps = any(counts.repaired > counts.broken for counts in self.changes.values())
+        if self._is_plan_worse and not (harmful and helps):
+            harmful = list(self.plan)
+        useful = [name for name in self.plan if name not in harmful]
+        for title, names in (
+            ("Add these arguments to the steps:", useful),
+            ("Do not add these arguments, because they have made the results worse:", harmful),
+        ):
+            if names:
+                yield f"\n{title}"
+                yield from (one_line(f"  {name}: {self.plan[name]}") for name in names)
+        if useful and harmful:
+            yield "The figures below are for all of these lines."
+            yield "To measure only the added ones, run `agentraft batch experiment` afterwards."
+
     @property
     def _is_plan_worse(self) -> bool:
         if (rates := self.confirmed) is None:
@@ -180,7 +198,16 @@ class Diagnosis:
 
     def _step_lines(self) -> Iterator[str]:
         shown = [step for step in self.steps if step.is_suspect or step.advice]
-        header = ("Step", "Rows", "Disputed", "Overruled", "Changes result", "Advice", "Cost", "")
+        header = (
+            "Step",
+            "Rows",
+            "Disputed",
+            "Overruled",
+            "Changes result",
+            "Advice",
+            "Cost",
+            "Fields",
+        )
         if shown:
             yield "\n" + table_text([header, *map(_cells, shown)])
         if others := [step for step in self.steps if step not in shown]:
@@ -241,5 +268,5 @@ def _cells(step: StepDiagnosis) -> tuple[object, ...]:
         f"{step.harmful} of {step.followed}" if step.followed else "not tested",
         step.advice or "leave",
         f"{step.added_cost:+.0%}" if step.advice else "",
-        f"in {', '.join(step.fields[:_MAX_FIELDS])}" if step.fields else "",
+        ", ".join(step.fields[:_MAX_FIELDS]),
     )

@@ -62,6 +62,7 @@ async def judge_steps(
         if reason := explain_unusable("the judge has no verdict", undecided, len(replies)):
             unmeasured[step.name] = reason
             continue
-        usd = fmean(reply.entry.cost.usd_at_least for reply in replies)
+        exact = [reply for reply in replies if not reply.is_estimated] or replies
+        usd = fmean(reply.entry.cost.usd_at_least for reply in exact)
         judged.append(Judged(position, step, len(verdicts), verdicts.count(False), usd))
     return judged, unmeasured

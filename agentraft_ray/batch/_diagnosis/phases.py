@@ -66,6 +66,7 @@ class BatchDiagnosis:
     _needs_receipts: bool = field(default=False, init=False)
     _probes: int = field(default=0, init=False)
     _spent: Cost = field(default=FREE, init=False)
+    _has_estimates: bool = field(default=False, init=False)
 
     async def run(self, table: BatchTable) -> Diagnosis:
         """Start or continue the diagnosis of a batch."""
@@ -101,8 +102,19 @@ class BatchDiagnosis:
         try:
             unmeasured = unmeasured | await self._measure(subjects, judged)
         except ProbesPaused as pause:
-            return replace(found, probes=self._probes, cost=self._spent.view(), pause=str(pause))
-        return await self._choose(replace(found, probes=self._probes, unmeasured=unmeasured))
+            found = replace(found, pause=str(pause))
+        else:
+            found = await self._choose(replace(found, unmeasured=unmeasured))
+        return replace(
+            found,
+            probes=self._probes,
+            cost=self._spent.view(),
+            is_cost_estimated=self._has_estimates,
+        )
+
+    def _charge(self, head: Head) -> None:
+        self._spent += head.cost.cost()
+        self._has_estimates |= head.has_estimates
 
     async def _check_and_draw(self, coordinator: CoordinatorPort) -> None:
         table = self._table
@@ -205,7 +217,7 @@ class BatchDiagnosis:
             finally:
                 probes = await table.head()
                 self._probes += probes.ended
-                self._spent += probes.cost.cost()
+                self._charge(probes)
                 self.read_only = rules.read_only  # Further tools may have been confirmed.
         finally:
             await runner.close()
@@ -225,7 +237,6 @@ class BatchDiagnosis:
     async def _confirm(self, found: Diagnosis, plan: Plan) -> Diagnosis:
         """Return the diagnosis with a plan, and with its experiment unless `sample` is 0."""
         found = with_plan(found, self._findings, self._judged, plan, self._drawn.usd)
-        found = replace(found, cost=self._spent.view())
         if not found.plan:
             return found
         steps = [finding.subject.protected(protection) for finding, protection in plan.items()]
@@ -246,7 +257,7 @@ class BatchDiagnosis:
                 client, comparison, runner.compiled, self._findings
             )
             head = await BatchTable(client.logs, name).head()
-            self._spent += head.cost.cost()
+            self._charge(head)
         finally:
             await runner.close()
         # The plan keeps the prompts, so it loses a saving only if the batch has had one.
@@ -259,6 +270,5 @@ class BatchDiagnosis:
             comparison=comparison,
             confirmed=confirmed,
             changes={name: changes[name] for name in found.plan if name in changes},
-            cost=self._spent.view(),
             pause=comparison.pause,
         )

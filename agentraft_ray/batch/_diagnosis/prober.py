@@ -68,12 +68,14 @@ class ProbeReply(NamedTuple):
         data: The encoded output, or None if the probe produced no valid output.
         read: The positions of the steps whose outputs the step has read.
         has_passed: The judge's decision, or None.
+        is_estimated: Whether its cost includes an estimate, as for a reply that a kill has lost.
     """
 
     entry: Entry
     data: bytes | None = None
     read: Sequence[int] = ()
     has_passed: bool | None = None
+    is_estimated: bool = False
 
 
 @dataclass
@@ -127,7 +129,8 @@ class Prober:
             self.experiment.confirm_tools(tools)
             self._scopes.clear()
             return await self.run(requests)  # The allowed tools are part of a probe's key.
-        replies = [await self._read_reply(entries[row.key]) for row in rows]
+        has_estimates = (await self.table.head()).has_estimates
+        replies = [await self._read_reply(entries[row.key], has_estimates) for row in rows]
         for request, reply in zip(requests, replies, strict=True):
             if request.voter and reply.data is not None and not request.row.node:
                 self.read.setdefault(request.step, set()).update(reply.read)
@@ -176,14 +179,16 @@ class Prober:
                     ended[entry.key] = entry
         return ended
 
-    async def _read_reply(self, entry: Entry) -> ProbeReply:
+    async def _read_reply(self, entry: Entry, may_be_estimated: bool) -> ProbeReply:
         if entry.status != "succeeded":
             return ProbeReply(entry)
+        if entry.output is not None and not may_be_estimated:  # A large output is only in the log.
+            return ProbeReply(entry, **decode_output(entry.output))
         client = self.experiment.runner.client
-        output = entry.output
-        if output is None:  # A large output is only in the log.
-            output = await read_output(client, await client.logs.fold(self.table.run_id(entry)))
-        return ProbeReply(entry, **decode_output(output))
+        state = await client.logs.fold(self.table.run_id(entry))
+        is_estimated = bool(state.estimated.tokens or state.cost.estimated_tokens)
+        output = await read_output(client, state)
+        return ProbeReply(entry, **decode_output(output), is_estimated=is_estimated)
 
 
 def _name_row(row_key: str, content: bytes, task: TaskRecord | None) -> InputRow:

@@ -101,13 +101,26 @@ async def draw_rows(
         if entry.status == "succeeded" and is_current:
             with contextlib.suppress(RunExpired, RunNotFound):
                 rows.append(await read_row(client, table, entry))
+    needed = 2 * MIN_ROWS if confirms else MIN_ROWS
+    if ended < needed:
+        can_omit = confirms and ended >= MIN_ROWS
+        omit = ", or omit the confirmation with sample=0 or --sample 0" if can_omit else ""
+        raise InvalidConfig(
+            f"A diagnosis needs at least {needed} finished rows, got {ended}. Run more rows of "
+            f"batch {table.name!r}{omit}."
+        )
     if len(rows) < MIN_ROWS:
-        reserved = " The other half is for the confirmation, which sample=0 (--sample 0) omits."
+        stale = sum(entry.version != version for entry in drawn)
+        advice = "Run more rows."
+        if stale:
+            advice = (
+                f"{stale} of them have run before an edit of the pipeline. Undo the edit, or run "
+                "them again with retry(stale=True) or `agentraft batch retry --stale`."
+            )
         raise InvalidConfig(
             f"A diagnosis needs at least {MIN_ROWS} rows that have succeeded with the present "
-            f"pipeline, got {len(rows)} among {len(drawn)} drawn rows "
-            f"of batch {table.name!r}.{reserved if confirms else ''} Run more rows, or retry "
-            "the stale ones."
+            f"pipeline, got {len(rows)} among {len(drawn)} drawn rows of batch {table.name!r}. "
+            f"{advice}"
         )
     return RowSample(rows, frozenset(entry.key for entry in drawn), ended - len(drawn))
 

@@ -1,5 +1,6 @@
 """A diagnosis finds the steps that err, confirms its votes, and leaves the world alone."""
 
+import asyncio
 import contextlib
 import json
 import signal
@@ -114,6 +115,34 @@ async def test_one_draw_of_labels_shows_which_step_has_a_worse_strong_model() ->
     repaired, broken = len(labelled.comparison.repaired), len(labelled.comparison.broken)
     assert (found.changes, labelled.changes) == ({}, {"s1": (repaired, 0), "s2": (0, broken)})
     assert f"Changed first at s2: 0 repaired, {broken} broken." in str(labelled)
+    added, omitted = str(labelled).split("Do not add")
+    assert ("s1: vote" in added, "s2: vote" in added, "s2: vote" in omitted) == (True, False, True)
+
+
+async def test_lost_replies_do_not_count_as_the_cost_of_a_vote() -> None:
+    class SlowOnce(Sums):
+        is_slow = False
+
+        def __call__(self, request: Any) -> Reply:
+            reply = super().__call__(request)
+            if self.is_slow and self.calls["large"] > 1 and request.body["model"] == "large":
+                is_waiting.set()
+                return replace(reply, delay_s=600)
+            return reply
+
+    is_waiting = asyncio.Event()
+    async with finished(sums := SlowOnce(1, shared={1: 0.5}), 20) as (_, batch):
+        sums.is_slow = True
+        interrupted = asyncio.create_task(batch.diagnose(**MODELS, sample=0))
+        await is_waiting.wait()
+        interrupted.cancel()
+        await asyncio.wait([interrupted])
+        sums.is_slow = False
+        found = await batch.diagnose(**MODELS, sample=0)
+    assert found.steps[0].added_cost == pytest.approx(
+        9
+    )  # The strong model costs ten times as much.
+    assert "(partly estimated)" in str(found)
 
 
 async def test_labels_of_an_audit_give_the_success_rate() -> None:
@@ -334,7 +363,7 @@ async def test_invalid_arguments_are_rejected_before_anything_is_paid() -> None:
             ({"strong": "openai:unknown"}, "got none for 'openai:unknown'"),
             ({"strong": "large"}, "model must be 'provider:name'"),
             ({"strong": "anthropic:large"}, "got none for|must be a dict by provider"),
-            ({"sample": 200}, "at least 20 rows .* got 15 among 15"),
+            ({"sample": 200}, "at least 40 finished rows, got 30. .* --sample 0"),
             ({"sample": -1}, "sample must be"),
             ({"second": None}, "second must be the name of one model"),
             ({"strong": [STRONG]}, "strong must be the name of one model"),
