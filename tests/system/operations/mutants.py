@@ -371,7 +371,7 @@ BUGS |= {
     ),
     "formula_exported": in_batch(
         "export",
-        (delimited, "escape_cell", lambda _: lambda text: text),
+        (delimited, "escape_cell", lambda _: lambda text, *_: text),
         PAID,
         call("export_batch"),
     ),
