@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 import transformers
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._training.destination import Checkpoints
@@ -19,6 +20,8 @@ _DEFAULTS = {
     "disable_tqdm": False,
     "report_to": "none",
 }
+# On an H200, PyTorch prefers cuDNN's attention, with which the gradients of ModernBERT became NaN.
+_ATTENTION = [SDPBackend.FLASH_ATTENTION, SDPBackend.EFFICIENT_ATTENTION, SDPBackend.MATH]
 
 
 class OneGpu:
@@ -80,7 +83,8 @@ def run_trainer(job: TrainingJob, trainer: Any, defaults: Mapping[str, Any], row
     trainer.add_callback(_Upload(checkpoints))
     restored = job.folder.with_name("checkpoint")
     try:
-        trainer.train(str(restored) if checkpoints.restore(restored) else None)
+        with sdpa_kernel(_ATTENTION):
+            trainer.train(str(restored) if checkpoints.restore(restored) else None)
     except torch.OutOfMemoryError as error:
         raise InvalidConfig(
             "The GPU has too little free memory. Lower --max-prompt-tokens, or pass "

@@ -64,6 +64,26 @@ async def test_rows_of_the_base_model_never_test_its_successor(trained, tmp_path
         await measure_verifier(FaithfulnessVerifier(model=result.address), old)
 
 
+async def test_training_avoids_the_attention_of_cudnn(base, tmp_path, monkeypatch):
+    import torch
+    import transformers
+
+    uses_cudnn = []
+    training_step = transformers.Trainer.training_step
+
+    def note_step(*arguments):
+        uses_cudnn.append(torch.backends.cuda.cudnn_sdp_enabled())
+        return training_step(*arguments)
+
+    monkeypatch.setattr(transformers.Trainer, "training_step", note_step)
+    files = write_lines(tmp_path / "training.jsonl", LINES[:60])
+    test = write_lines(tmp_path / "test.jsonl", LINES[60:100])
+    options = {"method": "spans", "model": base, "trainer_options": "--max_steps 1", "force": True}
+    await train_verifier(tmp_path / "model", files=files, test=test, **options)
+    assert set(uses_cudnn) == {False}
+    assert torch.backends.cuda.cudnn_sdp_enabled()
+
+
 def question_of(folder, case):
     model = FaithfulnessVerifier(model=folder)._model
     tokenizer = load_tokenizer(model._model.files)
