@@ -2,6 +2,7 @@
 
 import datetime as dt
 import gzip
+import zipfile
 from pathlib import Path
 from typing import Any
 
@@ -286,6 +287,18 @@ def test_declared_total_row_is_skipped(cells: str) -> None:
         table = {"data": [["x", 4], ["y", 8]], "columns": columns, "total_row": True}
         book.add_worksheet().add_table(cells, table)
     assert read_cells("a.xlsx") == [["x", 4], ["y", 8]]
+
+
+@pytest.mark.parametrize("definition", [None, "<table", "<table/>"])
+def test_damaged_table_definition_is_rejected(definition: str | None) -> None:
+    with xlsxwriter.Workbook("whole.xlsx") as book:
+        book.add_worksheet().add_table("A1:B3", {"data": [["x", 4]], "total_row": True})
+    with zipfile.ZipFile("whole.xlsx") as whole, zipfile.ZipFile("a.xlsx", "w") as damaged:
+        for part in whole.namelist():
+            if content := definition if part.startswith("xl/tables/") else whole.read(part):
+                damaged.writestr(part, content)
+    with pytest.raises(InvalidConfig, match="a.xlsx must be a readable workbook"):
+        read("a.xlsx")
 
 
 def test_date_before_1900_fails_its_row() -> None:

@@ -42,17 +42,20 @@ class XlsxSheet(NamedTuple):
 
     @classmethod
     def read(cls, archive: zipfile.ZipFile, name: str) -> Self | None:
-        """Return a sheet, or None if the archive has another layout."""
+        """Return a sheet, or None if the archive has another layout. Raises `BadZipFile`."""
         try:
             book = _parse(archive, _BOOK)
             entry = {sheet.get("name"): sheet for sheet in book.iterfind(".//{*}sheet")}[name]
             link = {key.rpartition("}")[2]: value for key, value in entry.items()}["id"]
             path = _linked_parts(archive, _BOOK)[link]
-            tables = _linked_parts(archive, path, "/table").values()
-            totals = [_total_cells(_parse(archive, table)) for table in tables]
             content = archive.read(path)
         except KeyError, ET.ParseError:
             return None
+        try:
+            tables = _linked_parts(archive, path, "/table").values()
+            totals = [_total_cells(_parse(archive, table)) for table in tables]
+        except (KeyError, ET.ParseError) as error:
+            raise zipfile.BadZipFile(f"a damaged table definition in sheet {name!r}") from error
         is_stale = any(
             settings.get("fullCalcOnLoad") in ("1", "true")
             or (
