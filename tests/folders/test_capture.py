@@ -33,17 +33,25 @@ def committed(root: Path, files: dict[str, str]) -> Path:
 
 
 @needs_git
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", range(50))
 def test_random_rules_agree_with_git(tmp_path: Path, seed: int) -> None:
     draw = random.Random(seed)
     names = {
         "/".join([*draw.choices(["a", "b", "build"], k=draw.randint(0, 3)), name])
-        for name in draw.choices(["x.log", "y.py"], k=14)
+        for name in draw.choices(["x.log", "y.py", "z.LOG", "W.Py"], k=14)
     }
     root = write(tmp_path / "repo", dict.fromkeys(names, ""))
     git(root, "init", "-q")
-    git(root, "add", *draw.sample(sorted(names), 2))
-    for name in (".gitignore", "a/.gitignore", ".git/info/exclude", "../config/git/ignore"):
+    git(root, "config", "core.ignoreCase", draw.choice(["true", "false"]))
+    directory = draw.choice(["repo", "other"])
+    git(root, "config", f"includeIf.gitdir:{directory}/.path", str(tmp_path / "work.conf"))
+    write(tmp_path, {"work.conf": f"[core]\nexcludesFile = {tmp_path}/work.ignore"})
+    removed, *kept = draw.sample(sorted(names), 3)
+    git(root, "add", removed, *kept)
+    git(root, "update-index", draw.choice(["--split-index", "--no-split-index"]))
+    git(root, "rm", "--cached", "-q", removed)
+    global_rules = ("../config/git/ignore", "../work.ignore")
+    for name in (".gitignore", "a/.gitignore", ".git/info/exclude", *global_rules):
         write(root, {name: "\r\n".join(draw.sample(PATTERNS, 2))})
     assert Folder(root).paths() == listed_by_git(root)
     if subprocess.run(
