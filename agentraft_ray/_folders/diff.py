@@ -79,7 +79,7 @@ def _diff_file(
 
 
 def unappliable_lines(path: str) -> str:
-    """Return the diff of an unreadable file, because of which `git apply` rejects a whole patch."""
+    """Return a placeholder for an unreadable file. It makes `git apply` reject the patch."""
     names = _quote(f"a/{path}"), _quote(f"b/{path}")
     return "diff --git {0} {1}\nindex 0..1\nBinary files {0} and {1} differ\n".format(*names)
 

@@ -50,7 +50,7 @@ class Repository:
 
     @property
     def ignores_case(self) -> bool:
-        """Whether patterns match in any letter case, as Git sets it on macOS and Windows."""
+        """True if `core.ignoreCase` is set, which makes ignore patterns case-insensitive."""
         with contextlib.suppress(ValueError):
             return bool(self._config.get_boolean((b"core",), b"ignorecase", False))
         return False

@@ -55,13 +55,14 @@ def price_text(cost: CostView) -> str:
     return text
 
 
-def cost_text(cost: CostView) -> str:
+def cost_text(cost: CostView, *, is_estimated: bool = False) -> str:
     """Format a cost as dollars and tokens.
 
     >>> [cost_text(cost) for cost in (CostView(1200, 0.0031), CostView(5, None), CostView(0, 12.5))]
     ['$0.0031, 1,200 tokens', 'unknown price, 5 tokens', '$12.50']
     """
-    return price_text(cost) + (f", {cost.tokens:,} tokens" if cost.tokens else "")
+    text = price_text(cost) + (f", {cost.tokens:,} tokens" if cost.tokens else "")
+    return f"{text} (partly estimated)" if is_estimated else text
 
 
 def duration_text(seconds: float) -> str:

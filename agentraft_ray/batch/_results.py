@@ -330,4 +330,4 @@ class BatchStatus:
 
 def describe_cost(status: BatchStatus) -> str:
     """Return the cost of a batch, with a note if it is not exact."""
-    return cost_text(status.cost) + (" (partly estimated)" if status.is_cost_estimated else "")
+    return cost_text(status.cost, is_estimated=status.is_cost_estimated)

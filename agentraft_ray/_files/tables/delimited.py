@@ -37,13 +37,11 @@ _AT_START = rf"(?='*[\t\r\n]|(?:'|{_SPACE})*{_SIGN})"
 # A spreadsheet that expects another separator ignores our quotes, and starts new cells in a text.
 _INSIDE = rf"""(?=(?:['"]|{_SPACE})*{_SIGN})"""
 _FORMULA = re.compile(rf"^{_AT_START}|(?<=[;\t\r\n]){_INSIDE}")
-# A pattern that starts with a set of characters is searched ten times as fast as `_FORMULA`.
-_LATER_FORMULA = re.compile(rf"[;\t\r\n]{_INSIDE}")
 _ESCAPE = re.compile(rf"^'{_AT_START}|(?<=[;\t\r\n])'{_INSIDE}")
 # Without one of these characters, a line of a list can call no function, program or other file.
 _BULLET = re.compile(r"(?<=[\r\n]) *[-+][^(|!\uff08\uff5c\uff01\r\n]*(?:[\r\n]|\Z)")
 _NEGATIVE_NUMBER = re.compile(r"-[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?")
-_NEEDS_QUOTES = re.compile(r'[,;\t"\r\n]')
+_NEEDS_QUOTES = re.compile(r'^ |[,;\t"\r\n]')
 _QUOTED = re.compile(r'"[^"]*(?:"|\Z)')
 _SEPARATORS = "\t;,"  # In a tie, a comma is the most likely to be part of a name.
 _NO_SEPARATOR = "\uffff"  # No text has this code point.
@@ -63,7 +61,7 @@ def escape_cell(text: str, later_cells: Iterable[str] = ()) -> str:
     >>> escape_cell("=1+1"), escape_cell("a;=1+1"), escape_cell("a=1")
     ("'=1+1", "a;'=1+1", 'a=1')
     """
-    if not (_FORMULA.match(text) or _LATER_FORMULA.search(text)):
+    if not _FORMULA.search(text):
         return text
     line = "".join([text, *later_cells])
     return _FORMULA.sub(lambda found: "" if _BULLET.match(line, found.start()) else "'", text)
@@ -83,8 +81,7 @@ def csv_line(values: Iterable[object], *, escapes: bool = True) -> str:
         # With another separator, a leading number merges with the next cell into a formula.
         if escapes and not (cells and _NEGATIVE_NUMBER.fullmatch(text)):
             cell = escape_cell(text, itertools.islice(texts, number, None))
-        needs_quotes = cell.startswith(" ") or _NEEDS_QUOTES.search(cell)
-        cells.append('"' + cell.replace('"', '""') + '"' if needs_quotes else cell)
+        cells.append('"' + cell.replace('"', '""') + '"' if _NEEDS_QUOTES.search(cell) else cell)
     return ",".join(cells) + "\r\n"
 
 

@@ -33,7 +33,8 @@ def read_json(file: TableFile, columns: Columns, *, is_array: bool) -> Records:
 def _reject_array(lines: Iterator[str], name: str) -> Iterator[str]:
     """Return the lines, unless the file is one array, on a single line or on several."""
     lines, ahead = itertools.tee(lines)
-    first, second, *_ = *itertools.islice(filter(str.strip, ahead), 2), "", ""
+    filled = filter(str.strip, ahead)
+    first, second = next(filled, ""), next(filled, "")
     if _OPEN_ARRAY.fullmatch(first) or (not second and _ARRAY_OF_OBJECTS.match(first)):
         raise InvalidConfig(
             f"{name} must have one JSON value per line, got an array. Give it the suffix .json."

@@ -14,23 +14,18 @@ from agentraft_ray._folders.entries import LINK, TreeEntry, is_file
 from agentraft_ray._folders.rules import matching_paths
 from agentraft_ray._folders.running.dependencies import find_dependencies
 from agentraft_ray._folders.running.named_files import find_named_files, uses_make
+from agentraft_ray._folders.running.toolchains import PYTEST_FILES
 from agentraft_ray._folders.value import Folder, entries_of, original_path
 
 _USUAL_TESTS = (
     *("test/", "tests/", "__tests__/", "spec/", "test.*", "tests.py", "test_*.*", "*_test.*"),
-    *(
-        "test-*.*js",
-        "*-test.*js",
-        "*.test.*",
-        "*.spec.*[jt]s",
-        "*.spec.[jt]sx",
-        "*_spec.rb",
-        "*.snap",
-    ),
+    *("test-*.*js", "*-test.*js", "*.test.*", "*.spec.*[jt]s", "*.spec.[jt]sx"),
+    *("*_spec.rb", "*.snap"),
 )
 # Test runners load these files without being told to, and each can skip or replace the tests.
 _RUNNER_FILES = (
-    *("conftest.py", "pytest.ini", ".pytest.ini", "pytest.toml", ".pytest.toml", "tox.ini"),
+    *PYTEST_FILES,
+    "tox.ini",
     *("noxfile.py", "sitecustomize.py", "usercustomize.py", "*.pyc", "*.dist-info/", "*.egg-info/"),
     *("jest.config.*", "vite.config.*", "vitest.config.*", "vitest.workspace.*", "ava.config.*"),
     ".mocharc*",

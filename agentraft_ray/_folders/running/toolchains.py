@@ -34,10 +34,8 @@ _INSTALLATION_MARKS = (
     "lib/jvm.cfg",
 )
 _INSTALLATION_SETTINGS = frozenset({"pip.conf", "etc", "var", "envs", "pkgs"})
-_PYTEST_FILES = (
-    *("conftest.py", "pytest.ini", ".pytest.ini", "pytest.toml", ".pytest.toml"),
-    *("pyproject.toml", "setup.cfg", "tox.ini"),
-)
+PYTEST_FILES = ("conftest.py", "pytest.ini", ".pytest.ini", "pytest.toml", ".pytest.toml")
+_SHARED_SETTINGS = ("pyproject.toml", "setup.cfg", "tox.ini")
 _PYTEST_SECTION = re.compile(rb"(?m)^\[(tool[.:])?pytest\b")
 _VERSION_FILES = (".python-version", ".tool-versions", ".ruby-version", "rust-toolchain.toml")
 _INTERPRETERS = {
@@ -110,8 +108,9 @@ def version_files(directory: Path) -> list[Path]:
 
 def pytest_settings(directories: Iterable[Path]) -> Iterator[Path]:
     """Yield the files in some directories that pytest loads for the tests below them."""
-    for file in (directory / name for directory in directories for name in _PYTEST_FILES):
-        is_shared = file.name in ("pyproject.toml", "setup.cfg", "tox.ini")
+    names = PYTEST_FILES + _SHARED_SETTINGS
+    for file in (directory / name for directory in directories for name in names):
+        is_shared = file.name in _SHARED_SETTINGS
         if file.is_file() and (not is_shared or _PYTEST_SECTION.search(file.read_bytes())):
             yield file
 

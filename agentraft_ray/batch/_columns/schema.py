@@ -38,7 +38,7 @@ from agentraft_ray.batch._results import BatchRow
 from agentraft_ray.errors import InvalidConfig, OutputNotEncodable
 
 __all__ = [
-    "Columns",
+    "ColumnValues",
     "Record",
     "ResultColumns",
     "ResultRows",
@@ -56,7 +56,7 @@ __all__ = [
 _log = logging.getLogger("agentraft_ray")
 
 Record = dict[str, Any]
-Columns = list[list[Any]]
+ColumnValues = list[list[Any]]
 _Fitted = tuple[Any, Any, Sequence[str], Record]
 
 _OUTPUT = ""  # The field name that stands for the whole output.
@@ -240,7 +240,7 @@ class ResultColumns:
                 "Result columns whose names are taken were renamed: %s.", ", ".join(renamed)
             )
 
-    def values(self, rows: StoredRows, steps: Columns | None = None) -> Columns:
+    def values(self, rows: StoredRows, steps: ColumnValues | None = None) -> ColumnValues:
         """Return the nested cells of some rows. Missing or mistyped fields become None."""
         # Public rows and their classes cost more than all other work, and most tables need neither.
         needs_rows = self._has_bookkeeping or self._other is not None or not self._output.holds([])
@@ -291,7 +291,7 @@ class ResultColumns:
         self,
         inputs: Collection[str],
         explode: str | None = None,
-        examples: Callable[[], Iterable[Columns]] | None = None,
+        examples: Callable[[], Iterable[ColumnValues]] | None = None,
     ) -> ResultRows:
         """Return the form of the rows. Call `values` for all rows first, to size the decimals.
 
@@ -314,7 +314,7 @@ class ResultColumns:
                 rows.build(values)  # This sizes the decimals of the new types.
         return rows
 
-    def beside(self, source: Any, values: Columns, explode: str | None = None) -> Any:
+    def beside(self, source: Any, values: ColumnValues, explode: str | None = None) -> Any:
         """Return a pandas or Arrow table with these columns appended, given its rows' `values`."""
         pa = arrow()
         is_arrow = isinstance(source, pa.Table)
@@ -365,7 +365,7 @@ class ResultRows:
                 name += "_"
             self.columns[name] = path, kind
 
-    def build(self, values: Columns) -> tuple[list[int], dict[str, list[Any]]]:
+    def build(self, values: ColumnValues) -> tuple[list[int], dict[str, list[Any]]]:
         """Return the index in `values` of each row of the table, and the nested columns by name."""
         columns = dict(zip(self._record.parts, values, strict=True))
         origins = list(range(len(values[0])))
@@ -380,7 +380,7 @@ class ResultRows:
             columns[name] = [item for items in parts for item in items]
         return origins, columns
 
-    def flatten(self, nested: Mapping[str, list[Any]]) -> Columns:
+    def flatten(self, nested: Mapping[str, list[Any]]) -> ColumnValues:
         """Return the flat `columns` of nested columns."""
         return [
             [cell_at(cell, path[1:]) for cell in nested[path[0]]] if path[1:] else nested[path[0]]

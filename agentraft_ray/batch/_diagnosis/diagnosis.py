@@ -147,7 +147,7 @@ class Diagnosis:
     def _lines(self) -> Iterator[str]:
         if self.probes:
             probes = format_count(self.probes, "probe")
-            cost = cost_text(self.cost) + (" (partly estimated)" if self.is_cost_estimated else "")
+            cost = cost_text(self.cost, is_estimated=self.is_cost_estimated)
             yield f"{probes}. Total cost: {cost}. No effect has run."
         else:
             yield self.forecast

@@ -15,7 +15,7 @@ from agentraft_ray._core.protocol.data.records import StepCommitted
 from agentraft_ray._core.protocol.data.values import TaskRecord
 from agentraft_ray._util.display import format_count
 from agentraft_ray._values.codec import decode_output
-from agentraft_ray.batch._columns.schema import Columns, Record, with_locations
+from agentraft_ray.batch._columns.schema import ColumnValues, Record, with_locations
 from agentraft_ray.batch._reading.layout import Layout
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, RunExpired
@@ -58,7 +58,7 @@ class Included:
 
     async def read(
         self, table: BatchTable, entries: Sequence[Entry]
-    ) -> tuple[list[Record], Columns]:
+    ) -> tuple[list[Record], ColumnValues]:
         """Return each row's input cells, and a column with the outputs of each step.
 
         Raises:

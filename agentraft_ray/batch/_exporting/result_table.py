@@ -25,7 +25,7 @@ from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.batch._columns.arrow_views import without_views
 from agentraft_ray.batch._columns.column_types import cell_text
 from agentraft_ray.batch._columns.schema import (
-    Columns,
+    ColumnValues,
     Record,
     ResultColumns,
     ResultRows,
@@ -104,7 +104,7 @@ class ResultTable:
         self,
         rows: StoredRows,
         cells: Sequence[Record],
-        steps: Columns | None = None,
+        steps: ColumnValues | None = None,
         ranks: Sequence[int] | None = None,
     ) -> None:
         """Add rows in any order, with their input cells. A rank is by default the row's place."""
@@ -132,7 +132,7 @@ class ResultTable:
                 "INSERT INTO blocks VALUES (?, ?)", (ranks[block[0]] // CHUNK_ROWS, data)
             )
 
-    def _chunks(self, keys: Iterable[str | int]) -> Iterator[Columns]:
+    def _chunks(self, keys: Iterable[str | int]) -> Iterator[ColumnValues]:
         """Yield some columns of each chunk, in the order of the ranks."""
         decrypt = partial(self._cipher.decrypt_blob, "spool", b"")
         cursor = self._db.execute("SELECT chunk, data FROM blocks ORDER BY chunk, rowid")

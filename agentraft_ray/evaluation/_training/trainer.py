@@ -20,7 +20,7 @@ _DEFAULTS = {
     "disable_tqdm": False,
     "report_to": "none",
 }
-# On an H200, PyTorch prefers cuDNN's attention, with which the gradients of ModernBERT became NaN.
+# cuDNN's attention, which PyTorch prefers on an H200, gives ModernBERT NaN gradients.
 _ATTENTION = [SDPBackend.FLASH_ATTENTION, SDPBackend.EFFICIENT_ATTENTION, SDPBackend.MATH]
 
 
