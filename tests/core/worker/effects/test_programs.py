@@ -87,13 +87,21 @@ class Programs:
                 raise TimeoutError
             return task.result()
 
+        async def leave(ctx):
+            task = asyncio.ensure_future(pay(ctx))
+            await asyncio.wait([task], timeout=PATIENCE_S)
+            if not task.done():
+                task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+                raise TimeoutError
+            return task.result()
+
         async def shield(ctx):
             return await asyncio.wait_for(asyncio.shield(pay(ctx)), PATIENCE_S)
 
         async def gather(ctx):
             await asyncio.gather(pay(ctx), fail(PATIENCE_S))
 
-        return self.random.choice([wait_for, race, shield, gather])
+        return self.random.choice([wait_for, race, leave, shield, gather])
 
     def as_child(self, invoice, pay, *, fails=False):
         name = f"child{next(self.numbers)}"
@@ -344,6 +352,32 @@ async def job_times_out(pay):
     await asyncio.to_thread(lambda: ThreadPoolExecutor(1).submit(pay).result(PATIENCE_S))
 
 
+async def wait_times_out(pay):
+    await asyncio.wait([asyncio.create_task(asyncio.to_thread(pay))], timeout=PATIENCE_S)
+
+
+async def timer_wins_the_race(pay):
+    work = [asyncio.to_thread(pay), asyncio.sleep(PATIENCE_S)]
+    await asyncio.wait(map(asyncio.create_task, work), return_when=asyncio.FIRST_COMPLETED)
+
+
+async def iteration_times_out(pay):
+    for result in asyncio.as_completed([asyncio.to_thread(pay)], timeout=PATIENCE_S):
+        await result
+
+
+async def task_is_polled(pay):
+    pending = [asyncio.create_task(asyncio.to_thread(pay))]
+    while pending:
+        _, pending = await asyncio.wait(pending, timeout=PATIENCE_S / 2)
+
+
+async def task_is_awaited_after_a_timeout(pay):
+    task = asyncio.create_task(asyncio.to_thread(pay))
+    await asyncio.wait([task], timeout=PATIENCE_S)
+    await task
+
+
 async def shield_is_awaited_again(pay):
     task = asyncio.ensure_future(asyncio.to_thread(pay))
     with contextlib.suppress(TimeoutError):
@@ -392,8 +426,13 @@ FAILED_WAITS = [
     group_fails_last,
     shield_times_out,
     job_times_out,
+    wait_times_out,
+    timer_wins_the_race,
+    iteration_times_out,
 ]
 REPAIRED_WAITS = [
+    task_is_polled,
+    task_is_awaited_after_a_timeout,
     shield_is_awaited_again,
     gathered_task_is_read,
     job_is_polled,
@@ -428,6 +467,33 @@ async def test_receipt_behind_a_failed_wait_is_unknown(wait, falls_back):
         assert (result.status, paid) == ("waiting", ["card"]), result.error
     else:
         assert (result.status, len(paid)) == ("succeeded", 1 + falls_back)
+
+
+@pytest.mark.parametrize("uses_wait", [False, True])
+async def test_parallel_payments_are_reported_one_by_one_without_a_question(uses_wait):
+    mailed, turns = [], [asyncio.Event() for _ in range(4)]
+
+    async def pay(number):
+        await turns[number].wait()
+        return number
+
+    async def settle(ctx):
+        async def mail(number):
+            await ctx.once(f"mail {number}", mailed.append, number)
+            turns[number + 1].set()
+
+        pending = [asyncio.ensure_future(ctx.once(f"pay {n}", pay, n)) for n in range(3)]
+        turns[0].set()
+        while uses_wait and pending:
+            [done], pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            await mail(done.result())
+        for result in asyncio.as_completed(pending):
+            await mail(await result)
+        return "paid"
+
+    async with wrap(Step("settle", settle), store="memory") as shop:
+        result = await shop.run(Task("Settle the invoices"))
+    assert (result.status, mailed) == ("succeeded", [0, 1, 2]), result.waiting_for
 
 
 @pytest.mark.parametrize("is_child", [False, True])
