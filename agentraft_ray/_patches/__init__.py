@@ -35,12 +35,14 @@ def _install() -> None:
         httpx_client,
         mcp_requests,
         signatures,
+        task_waits,
         threads,
         urllib3_client,
         write_requests,
     )
 
     threads.hook()
+    task_waits.hook()
     _after_import("httpx", httpx_client.hook)
     _after_import("httpx2", httpx_client.hook)
     _after_import("aiohttp", aiohttp_client.hook)

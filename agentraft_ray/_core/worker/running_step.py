@@ -10,7 +10,7 @@ import inspect
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Protocol, Self
@@ -143,6 +143,7 @@ class RunningStep:
         "_runner",
         "_stopped_s",
         "_stops",
+        "_task",
         "_task_error",
         "_thread",
         "_timer",
@@ -220,6 +221,7 @@ class RunningStep:
         """
         ctx = self._ctx
         self._loop = asyncio.get_running_loop()
+        self._task = asyncio.current_task()
         ctx.host = self
         labelled = running_step.set(ctx)
         self._interceptor = create_interceptor(ctx.run_id, self.replay.experiment)
@@ -442,6 +444,13 @@ class RunningStep:
                 self._journal = self._create_journal()
             return self._journal
 
+    def note_partial_wait(
+        self, tasks: Collection[asyncio.Future[Any]], *, wants_first: bool
+    ) -> None:
+        """Note that a wait for these tasks has ended before all of them."""
+        if not self.has_finished:
+            self.journal.history.claims.task_waits.note_partial_wait(tasks, wants_first=wants_first)
+
     def _create_root(self) -> Scope:
         # The samples of a vote share the step's journal.
         return Scope() if self.replay.may_act else Scope().child(b"sample %d" % self._ctx.sample)
@@ -457,7 +466,13 @@ class RunningStep:
                     entry for entry in replay.entries if entry.path.startswith(root.path)
                 ),
             )
-        loop = HostLoop(self._loop, self._runner.threads, self._ctx, has_thread=not self.is_async)
+        loop = HostLoop(
+            self._loop,
+            self._runner.threads,
+            self._ctx,
+            has_thread=not self.is_async,
+            task=self._task,
+        )
         outage_timeout_s = compiled.plan.policies.outage_timeout_s
         execution = Execution(
             loop,
@@ -855,6 +870,11 @@ class _NoHost:
 
     def note_cost(self, cost: Cost) -> None:
         """Do nothing, because no call is running."""
+
+    def note_partial_wait(
+        self, tasks: Collection[asyncio.Future[Any]], *, wants_first: bool
+    ) -> None:
+        """Do nothing, because no effect can follow."""
 
     def end_with(self, error: Exception) -> None:
         """Do nothing, because no attempt is running."""

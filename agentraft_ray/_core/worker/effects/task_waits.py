@@ -5,7 +5,7 @@ Only private attributes of a task show who waits for it, and how.
 
 import asyncio
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 from weakref import WeakSet
 
@@ -15,7 +15,7 @@ type _Report = asyncio.Future[Any] | asyncio.TaskGroup | None
 """The object through which asyncio reports a task's end, or None for a cancelled `shield`."""
 type _Callback = Callable[[Any], object]
 
-# The callbacks of `asyncio.wait` and `as_completed`, which remove them from the tasks they leave.
+# The callbacks of `asyncio.wait` and `as_completed`.
 _PARTIAL_WAITS = ("_wait.<locals>._on_completion", "_AsCompletedIterator._handle_completion")
 
 
@@ -24,56 +24,42 @@ class TaskWait:
 
     Attributes:
         reports: One object for each wait that can raise.
-        has_effect: Whether the task has called an effect or a child run.
     """
 
     def __init__(self, task: Any, waits: TaskWaits) -> None:
         self._task = task
         self._waits = waits
         self.reports: set[_Report] = set()
-        self.has_effect = False
         self._has_result_read = self._was_awaited = False
-        self._partial_wait = next(filter(_is_partial_wait, _list_callbacks(task)), None)
         task.add_done_callback(self._note_end)
         task.result = self._read
         task.add_done_callback = self._add_callback
-        task.remove_done_callback = self._remove_callback
 
     def _read(self) -> Any:
         task = self._task
         if task.done() and not self._has_result_read:
             self._has_result_read = True
-            self._waits.left.discard(self)
+            self._waits.take_back(self)
             # The reference cycles would keep the result alive.
-            del task.result, task.add_done_callback, task.remove_done_callback
+            del task.result, task.add_done_callback
         return type(task).result(task)
+
+    def note_effect(self) -> None:
+        """Note that the task has called an effect or a child run."""
+        self._waits.acting.add(self._task)
 
     def _add_callback(self, callback: _Callback, **options: Any) -> None:
         if _is_partial_wait(callback):
-            self._partial_wait = callback
-            self._waits.left.discard(self)
-            self._note_delivery()
+            self._waits.take_back(self)
+        else:  # `gather` creates its future after it has added its callbacks.
+            self._task.get_loop().call_soon(self._waits.watch, self._task)
         type(self._task).add_done_callback(self._task, callback, **options)
-
-    def _remove_callback(self, callback: _Callback) -> Any:
-        task = self._task
-        is_left = _is_partial_wait(callback) and callback not in self._waits.delivering
-        if is_left and not task.done():
-            self._waits.left.add(self)
-        return type(task).remove_done_callback(task, callback)
 
     def _note_end(self, _: object) -> None:
         self._was_awaited = _is_awaited(self._task)
+        del self._waits.by_task[self._task]
         if _list_waiters(self._task):
-            self._waits.left.discard(self)
-        self._note_delivery()
-
-    def _note_delivery(self) -> None:
-        callback = self._partial_wait
-        if callback is None or not self.has_effect or not _has_succeeded(self._task):
-            return
-        if _read_closure(callback).get("return_when") == asyncio.FIRST_COMPLETED:
-            self._waits.delivering.add(callback)
+            self._waits.take_back(self)
 
     @property
     def has_failed(self) -> bool:
@@ -105,16 +91,43 @@ class TaskWaits:
     """The waits for the tasks of one execution.
 
     Attributes:
-        left: The tasks that the latest `asyncio.wait` or `as_completed` has left pending.
-        delivering: The callbacks of the waits that have ended with the first of several parallel
-            effects. The step then handles results one by one, and has not given up the others.
+        by_task: The waits for each task in progress.
+        acting: The tasks that have called an effect or a child run.
+        pending: The tasks that their latest `asyncio.wait` or `as_completed` has left pending.
+        left: The pending tasks without which the step has gone on to act or to return.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, step_task: asyncio.Task[Any] | None) -> None:
+        self._step_task = step_task
+        self.by_task: dict[asyncio.Future[Any], TaskWait] = {}
+        self.acting: WeakSet[asyncio.Future[Any]] = WeakSet()
+        self.pending: set[TaskWait] = set()
         self.left: set[TaskWait] = set()
-        self.delivering: WeakSet[_Callback] = WeakSet()
-        self._by_task: dict[asyncio.Future[Any], TaskWait] = {}
         self._reports: set[_Report] = set()
+
+    def note_partial_wait(
+        self, tasks: Collection[asyncio.Future[Any]], *, wants_first: bool
+    ) -> None:
+        """Note the pending tasks of a wait that has ended."""
+        if wants_first and any(task in self.acting and _has_succeeded(task) for task in tasks):
+            return  # The step handles the results of parallel effects one by one.
+        for task in tasks:
+            self.watch(task)
+            if not task.done() and task in self.by_task:
+                self.pending.add(self.by_task[task])
+
+    def go_on(self, caller: Sequence[TaskWait] = ()) -> None:
+        """Leave the pending tasks because the step acts or returns, unless one of them is acting.
+
+        Frameworks wait for parallel tools in a loop, and those tools may act between two waits.
+        """
+        if self.pending.isdisjoint(caller):
+            self.left |= self.pending
+
+    def take_back(self, wait: TaskWait) -> None:
+        """Note that the step waits for a task again, or has read its result."""
+        self.pending.discard(wait)
+        self.left.discard(wait)
 
     @property
     def has_raised(self) -> bool:
@@ -127,23 +140,24 @@ class TaskWaits:
         )
         return False
 
-    def find(self, first: asyncio.Task[Any]) -> Iterator[TaskWait]:
-        """Yield the indirect waits through which a task's result reaches the step's function."""
-        tasks: list[asyncio.Future[Any]] = [first]
+    def watch(self, first: asyncio.Future[Any]) -> list[TaskWait]:
+        """Return the indirect waits through which a task's result reaches the step's function."""
+        tasks = [first]
+        waits = []
         for task in tasks:
-            if task.done() or (isinstance(task, asyncio.Task) and not _is_in_step(task)):
+            is_foreign = isinstance(task, asyncio.Task) and not _is_in_step(task)
+            if task.done() or is_foreign or task is self._step_task:
                 continue
             reports = set(_find_reports(task))
-            is_indirect = reports or any(map(_is_partial_wait, _list_callbacks(task)))
-            is_left = self._by_task.get(task) in self.left
-            if (is_indirect or is_left) and not _is_awaited(task):
-                if task not in self._by_task:
-                    self._by_task[task] = TaskWait(task, self)
-                self._by_task[task].reports |= reports
+            if not _is_awaited(task):
+                if task not in self.by_task:
+                    self.by_task[task] = TaskWait(task, self)
+                self.by_task[task].reports |= reports
                 self._reports |= reports
-                yield self._by_task[task]
+                waits.append(self.by_task[task])
             outer = [*_list_waiters(task), *filter(asyncio.isfuture, reports)]
             tasks += [future for future in outer if future not in tasks]
+        return waits
 
 
 def _is_in_step(task: asyncio.Task[Any]) -> bool:

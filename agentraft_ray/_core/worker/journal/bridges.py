@@ -57,6 +57,7 @@ class HostLoop:
     Args:
         has_thread: Whether the step occupies a thread slot. Its calls then share that slot, because
             the step only waits for them.
+        task: The task that runs the step's function.
 
     Attributes:
         is_closed: Whether the remaining work of the step has been cancelled.
@@ -69,8 +70,10 @@ class HostLoop:
         ctx: StepContext,
         *,
         has_thread: bool,
+        task: asyncio.Task[Any] | None = None,
     ) -> None:
         self.loop = loop
+        self.task = task
         self.threads = threads
         self.ctx = ctx
         self.has_thread = has_thread

@@ -366,6 +366,18 @@ async def iteration_times_out(pay):
         await result
 
 
+async def wait_begins_late(pay):
+    task = asyncio.create_task(asyncio.to_thread(pay))
+    await asyncio.sleep(PATIENCE_S)
+    await asyncio.wait([task], timeout=0)
+
+
+async def gather_begins_late(pay):
+    task = asyncio.create_task(asyncio.to_thread(pay))
+    await asyncio.sleep(PATIENCE_S)
+    await asyncio.gather(task, fail(0))
+
+
 async def task_is_polled(pay):
     pending = [asyncio.create_task(asyncio.to_thread(pay))]
     while pending:
@@ -429,6 +441,8 @@ FAILED_WAITS = [
     wait_times_out,
     timer_wins_the_race,
     iteration_times_out,
+    wait_begins_late,
+    gather_begins_late,
 ]
 REPAIRED_WAITS = [
     task_is_polled,
@@ -467,6 +481,52 @@ async def test_receipt_behind_a_failed_wait_is_unknown(wait, falls_back):
         assert (result.status, paid) == ("waiting", ["card"]), result.error
     else:
         assert (result.status, len(paid)) == ("succeeded", 1 + falls_back)
+
+
+async def test_task_that_was_left_before_its_call_does_not_pay_after_the_fallback():
+    paid, has_fallen_back = [], asyncio.Event()
+
+    async def pay_by_card(ctx):
+        await has_fallen_back.wait()
+        await ctx.once("card", paid.append, "card")
+
+    async def settle(ctx):
+        task = asyncio.create_task(pay_by_card(ctx))
+        await asyncio.wait([task], timeout=0)
+        await ctx.once("wire", paid.append, "wire")
+        has_fallen_back.set()
+        await asyncio.sleep(10 * PATIENCE_S)
+        return "paid"
+
+    async with wrap(Step("settle", settle), store="memory") as shop:
+        await shop.run(Task("Settle the invoice"))
+    assert paid == ["wire"]
+
+
+async def test_parallel_tool_acts_between_two_waits_without_a_question():
+    paid, has_paid, is_between_waits = [], asyncio.Event(), asyncio.Event()
+
+    async def pay_first(ctx):
+        await ctx.once("first", paid.append, "first")
+        has_paid.set()
+        await asyncio.sleep(4 * PATIENCE_S)
+
+    async def pay_second(ctx):
+        await is_between_waits.wait()
+        await ctx.once("second", paid.append, "second")
+
+    async def settle(ctx):
+        pending = list(map(asyncio.create_task, [pay_first(ctx), pay_second(ctx), has_paid.wait()]))
+        while pending:
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            is_between_waits.set()
+            for task in done:
+                await asyncio.sleep(PATIENCE_S, task.result())
+        return "paid"
+
+    async with wrap(Step("settle", settle), store="memory") as shop:
+        result = await shop.run(Task("Settle the invoices"))
+    assert (result.status, paid) == ("succeeded", ["first", "second"]), result.waiting_for
 
 
 @pytest.mark.parametrize("uses_wait", [False, True])
