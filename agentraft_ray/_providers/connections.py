@@ -7,10 +7,11 @@ because it loads TLS certificates and, for Bedrock, the whole service descriptio
 from __future__ import annotations
 
 import asyncio
+import atexit
 import contextvars
 from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, Protocol, TypeVar
 
 from agentraft_ray._providers.attachments import FileLoader
@@ -18,6 +19,7 @@ from agentraft_ray._providers.endpoint import Endpoint, EndpointGuard, LocalGuar
 from agentraft_ray._providers.models import ModelTraits
 from agentraft_ray._providers.output_limits import RecentLimits
 from agentraft_ray._providers.prompt_cache import RecentStarts, UnmarkedRequests
+from agentraft_ray._util.event_loop import has_run_sync_loop, run_sync_loop
 from agentraft_ray._util.outages import CREDENTIAL_FAULTS, model_fault
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.waves import Gathering
@@ -36,6 +38,8 @@ __all__ = [
 ]
 
 T = TypeVar("T")
+
+_EXIT_TIMEOUT_S = 1.0  # A step that blocks the event loop must not keep the program from ending.
 
 
 class ProviderClient(Protocol):
@@ -266,3 +270,15 @@ def loop_connections() -> ProviderConnections:
             del _by_loop[key]
         found = _by_loop[id(loop)] = loop, ProviderConnections()
     return found[1]
+
+
+@atexit.register
+def _close_at_exit() -> None:
+    """Close the clients of `run_sync`, whose loop never shuts down, or aiohttp logs an error."""
+
+    async def close() -> None:
+        await loop_connections().close()
+
+    if _by_loop and has_run_sync_loop():
+        with suppress(TimeoutError):
+            run_sync_loop().run(close(), _EXIT_TIMEOUT_S)

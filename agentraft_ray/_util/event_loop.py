@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from agentraft_ray._util.blocking import default_executor
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 
-__all__ = ["EventLoopThread", "run_sync_loop"]
+__all__ = ["EventLoopThread", "has_run_sync_loop", "run_sync_loop"]
 
 T = TypeVar("T")
 
@@ -180,6 +180,11 @@ def run_sync_loop() -> EventLoopThread:
         if _run_sync_loop is None:
             _run_sync_loop = EventLoopThread("agentraft run_sync")
         return _run_sync_loop
+
+
+def has_run_sync_loop() -> bool:
+    """Return True if this process has started the loop of `run_sync`."""
+    return _run_sync_loop is not None
 
 
 def _forget() -> None:

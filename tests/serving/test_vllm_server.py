@@ -286,6 +286,19 @@ os._exit(0)
     assert not Path(folder).exists()
 
 
+def test_blocking_program_closes_its_client(path: Path) -> None:
+    program = f"""
+from agentraft_ray import Step, Task, wrap
+from agentraft_ray.verifier import VLLMVerifier
+
+judge = VLLMVerifier({str(path)!r}, command={COMMAND!r})
+with wrap(Step("name", lambda ctx: "a pear", verifier=judge), store="memory") as coordinator:
+    assert coordinator.run_sync(Task("Name a fruit")).success
+"""
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    assert "Unclosed" not in ended.stderr.decode()
+
+
 async def test_servers_on_one_gpu_start_one_at_a_time(
     path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
