@@ -18,7 +18,13 @@ from agentraft_ray._util.display import (
 )
 from agentraft_ray._util.ray_jobs import in_ray_job
 from agentraft_ray._util.terminal import ProgressLine, stderr_is_terminal
-from agentraft_ray.batch._results import BOTTLENECK_TEXTS, BatchRow, BatchStatus, describe_cost
+from agentraft_ray.batch._results import (
+    BOTTLENECK_TEXTS,
+    BatchRow,
+    BatchStatus,
+    ProbeStatus,
+    describe_cost,
+)
 
 __all__ = ["batch_html", "counting", "default_progress", "leftovers", "progress_text"]
 
@@ -31,7 +37,8 @@ _UPDATE_S = 0.5  # The interval between updates of such a pass.
 def progress_text(status: BatchStatus) -> str:
     """Return one line with the row counts, the estimated time left and the cost."""
     total = "" if status.total is None else f"/{status.total:,}"
-    parts = [f"{status.done:,}{total} rows"]
+    unit = "probes" if isinstance(status, ProbeStatus) else "rows"
+    parts = [f"{status.done:,}{total} {unit}"]
     if status.eta_s is not None:
         parts.append(f"ETA {duration_text(status.eta_s)}")
     parts += [
@@ -42,7 +49,7 @@ def progress_text(status: BatchStatus) -> str:
         oldest = duration_text(status.jobs[0].age_s)
         parts.append(f"open jobs: {len(status.jobs):,} (since {oldest})")
     if status.state == "running":
-        parts += [f"{status.running:,} running", f"{status.rows_per_s:,.1f} rows/s"]
+        parts += [f"{status.running:,} running", f"{status.rows_per_s:,.1f} {unit}/s"]
         if status.bottleneck is not None:
             parts.append(f"limited by {BOTTLENECK_TEXTS[status.bottleneck]}")
     return ", ".join(parts)
@@ -107,7 +114,8 @@ def _line_progress() -> Iterator[Callable[[BatchStatus], None]]:
     finally:
         _log.removeFilter(make_room)
         if last is not None:
-            outcome = "" if last.state == "running" else f"Batch {last.name} is {last.state}: "
+            is_unnamed = last.state == "running" or isinstance(last, ProbeStatus)
+            outcome = "" if is_unnamed else f"Batch {last.name} is {last.state}: "
             line.end(outcome + progress_text(last), last.done, last.total)
 
 

@@ -33,6 +33,7 @@ __all__ = [
     "BatchStatus",
     "Cause",
     "PauseKind",
+    "ProbeStatus",
     "ProviderJob",
     "RowOutcome",
     "RowStatus",
@@ -326,6 +327,12 @@ class BatchStatus:
                 ("time left", None if self.eta_s is None else f"about {self.eta_s:,.0f} s"),
             ]
         )
+
+
+class ProbeStatus(BatchStatus):
+    """The progress of a diagnosis's probes, which are stored as the rows of a batch."""
+
+    __slots__ = ()
 
 
 def describe_cost(status: BatchStatus) -> str:

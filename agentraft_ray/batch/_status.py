@@ -7,7 +7,7 @@ from dataclasses import replace as replace_field
 
 from agentraft_ray._batch_table.head import Head
 from agentraft_ray._batch_table.table import BatchTable
-from agentraft_ray.batch._results import BatchState, BatchStatus, list_jobs
+from agentraft_ray.batch._results import BatchState, BatchStatus, ProbeStatus, list_jobs
 from agentraft_ray.batch._rows.outcomes import FINISHED, find_decided_rows, refresh_rows
 from agentraft_ray.client import Client
 from agentraft_ray.client._pending_decisions import PendingDecisions
@@ -69,7 +69,8 @@ def build_status(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
         rate = 0.0
     if state == "running" and head.jobs and not counts["running"]:
         bottleneck = "provider_jobs"
-    return BatchStatus(
+    kind = ProbeStatus if head.origin and head.origin.has_probes else BatchStatus
+    return kind(
         name=name,
         pipeline=head.pipeline,
         fingerprint=head.fingerprint.hex(),

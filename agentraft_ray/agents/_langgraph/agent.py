@@ -41,6 +41,7 @@ from agentraft_ray.agents._langgraph.graphs import (
     unsupported_feature,
 )
 from agentraft_ray.agents._langgraph.nodes import Checks, build_checked_nodes
+from agentraft_ray.agents._langgraph.probed_visits import ProbedVisits
 from agentraft_ray.agents._langgraph.run import GraphRun
 from agentraft_ray.agents._langgraph.tools import describe_mcp
 from agentraft_ray.agents._langgraph.values import with_stable_ids
@@ -171,17 +172,19 @@ def langgraph(
     async def run_graph(run: GraphRun) -> Any:
         ctx = run.ctx
         if nodes:
-            declared = _find_declared_nodes(run, nodes)
+            needs_outputs = callable(context) or callable(configurable)
+            visits = _open_visits(run, nodes, needs_outputs=needs_outputs)
         config, runtime_context = await configure(run, ctx)
         request = _initial_state(await run.prepare_prompt(await maybe_await(prompt(ctx))), messages)
         initial = with_stable_ids(request, graph.channels, run.seed, lambda _: True)
         if nodes:
-            needs_outputs = callable(context) or callable(configurable)
-            run.visits = Visits(run, declared, needs_outputs=needs_outputs)
+            run.visits = visits
             run.visits.generated.add(initial, is_generated=False)
         # A graph around this run must not become the parent of this graph.
         with assigned(var_child_runnable_config, None):
             final = await invoke_graph(graph, initial, config, runtime_context)
+        if isinstance(run.visits, ProbedVisits) and run.visits.replaced is None:
+            run.reject("The graph has taken another path, without the replaced update.")
         if output is None:
             return _default_output(final, initial, messages)
         return output(final) if callable(output) else final.get(output)
@@ -202,7 +205,16 @@ def langgraph(
         settings,
     )
     vars(function)["checked_nodes"] = {key: node.pipeline for key, node in nodes.items()}
+    vars(function)["acting_nodes"] = [key for key, node in nodes.items() if node.may_act_directly]
     return function
+
+
+def _open_visits(run: GraphRun, nodes: Mapping[str, CheckedNode], *, needs_outputs: bool) -> Visits:
+    scope = run.journal.replay.experiment
+    # Child runs inherit the scope of a probe, but are not its graph.
+    if scope and scope.probe and scope.probe.updates and not run.ctx.task.parent:
+        return ProbedVisits(run, nodes, scope.probe.updates)
+    return Visits(run, _find_declared_nodes(run, nodes), needs_outputs=needs_outputs)
 
 
 def _find_declared_nodes(run: GraphRun, nodes: Mapping[str, CheckedNode]) -> dict[str, CheckedNode]:

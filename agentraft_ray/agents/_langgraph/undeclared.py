@@ -26,12 +26,13 @@ from agentraft_ray._core.protocol.data.messages import CallEvent
 from agentraft_ray._core.protocol.data.records import CallRecorded
 from agentraft_ray._core.protocol.data.values import ErrorInfo
 from agentraft_ray._core.worker.journal.asking import ask_about, wait_for_valid_answer
+from agentraft_ray._core.worker.journal.experiments import reject_unconfirmed
 from agentraft_ray._core.worker.journal.scopes import Scope
 from agentraft_ray._core.worker.step_journal import StepJournal
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.tracebacks import CAUSE_SEPARATOR
 from agentraft_ray.agents._langgraph.updates import as_node_result
-from agentraft_ray.agents._recorded.calls import label
+from agentraft_ray.agents._recorded.calls import fail, label
 from agentraft_ray.errors import RunExpired, RunNotFound
 
 __all__ = ["ActingVisit", "DirectActions"]
@@ -72,6 +73,9 @@ class DirectActions:
         self, visit: ActingVisit, scope: Scope, work: Callable[[], Awaitable[Any]]
     ) -> Any:
         """Return the result of a node's function, which is about to run under `scope`."""
+        # An experiment can imitate only effects, so it treats the node like an unknown tool.
+        if error := reject_unconfirmed(self._journal.replay.experiment, visit.key):
+            await fail(self._journal, error)
         on_host = self._journal.host.run
         if (update := await on_host(self._ask_if_started(visit, scope))) is not None:
             return as_node_result(update)

@@ -1,7 +1,7 @@
 """Scores the votes on the probes' replies, and chooses them by their gain per dollar.
 
-The strong model counts as right here. That ranks the votes well, but overestimates their gain, so
-these scores are never shown as a success rate.
+The strong model counts as right here, unless known answers refute a vote. That ranks the votes
+well, but overestimates their gain, so these scores are never shown as a success rate.
 """
 
 import math
@@ -67,15 +67,15 @@ def score_plan(findings: Sequence[StepFinding], plan: Plan) -> Score:
 def list_plans(findings: Sequence[StepFinding]) -> list[Plan]:
     """Return plans from the empty one, each with the next vote that gains the most per dollar."""
     plans: list[Plan] = [{}]
-    harmful = [finding for finding in findings if finding.is_harmful]
+    refuted = {finding: finding.refuted for finding in findings if finding.is_harmful}
     while True:
         moves = list[tuple[float, StepFinding, Protection]]()
-        for finding in harmful:
+        for finding, excluded in refuted.items():
             old = score_step(finding, plans[-1].get(finding))
             for protection in _VOTES:
                 new = score_step(finding, protection)
                 gain = math.log((1 - new.overruled) / (1 - old.overruled))
-                if gain > _MIN_GAIN:
+                if gain > _MIN_GAIN and protection not in excluded:
                     moves.append((gain / max(new.usd - old.usd, _MIN_USD**2), finding, protection))
         if not moves:
             return plans

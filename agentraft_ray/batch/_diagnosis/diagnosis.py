@@ -34,9 +34,10 @@ class StepDiagnosis:
         overruled: The estimated share in which the strong model disagrees with it.
         is_suspect: Whether at least two outputs were overruled.
         followed: The number of overruled outputs that were replaced and followed. It is 0 for
-            free text and checked nodes, and unless the step is suspect.
+            free text and in a graph with `Node(acts=True)`, and unless the step is suspect.
         harmful: The number of those that change the row's result or its effects.
         fields: The fields of a record that were overruled, most frequent first.
+        refuted: The votes that would break more rows than they repair, according to known answers.
         advice: "escalate", "strong", "review", "judge", or None to leave the step as it is.
         added_cost: The estimated cost of the advice, as a share of a row's cost.
     """
@@ -49,6 +50,7 @@ class StepDiagnosis:
     followed: int = 0
     harmful: int = 0
     fields: tuple[str, ...] = ()
+    refuted: tuple[Protection, ...] = ()
     advice: Protection | Literal["judge"] | None
     added_cost: float
 
@@ -62,7 +64,8 @@ class Diagnosis:
         steps: The measured steps, first those whose overruled outputs most often change the result.
             Each has a `name`, the number of probed `rows`, the shares that are `disputed` by the
             second model and `overruled` by the strong one, the number of `followed` outputs and of
-            the `harmful` ones among them, the overruled `fields`, an `advice` and its `added_cost`.
+            the `harmful` ones among them, the overruled `fields`, the votes that known answers have
+            `refuted`, an `advice` and its `added_cost`.
         unmeasured: The reason for each step or field that could not be measured, by name.
         plan: The arguments to add to each `Step` or `Node`, as source code, by name. It is
             kept if the confirmation shows a loss, so check the `gain` and the `changes`.
@@ -214,6 +217,12 @@ class Diagnosis:
             steps = format_count(len(others), "other step" if shown else "step")
             rows = min(step.rows for step in others)
             yield f"{steps}: at most one overruled output each, in {rows} or more rows."
+        for step in self.steps:
+            if step.refuted:
+                yield one_line(
+                    f"Not advised for {step.name}: {' or '.join(step.refuted)}, because the known "
+                    "answers show that the strong model overrules too many right outputs."
+                )
 
     def _confirmation_lines(self) -> Iterator[str]:
         comparison = self.comparison

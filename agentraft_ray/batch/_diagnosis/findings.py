@@ -4,6 +4,7 @@ import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from statistics import fmean
 from typing import NamedTuple
 
 from agentraft_ray._core.compiler.compiled_pipeline import StepFunction
@@ -11,7 +12,7 @@ from agentraft_ray._core.worker.output_keys import agree
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._diagnosis.prober import ProbeCall, Prober, ProbeReply
 from agentraft_ray.batch._diagnosis.stored_rows import StoredRow, read_row
-from agentraft_ray.batch._diagnosis.subjects import Subject, is_same_model
+from agentraft_ray.batch._diagnosis.subjects import Protection, Subject, is_same_model
 from agentraft_ray.batch._quality.answers import differing_fields
 from agentraft_ray.pipeline import Task
 
@@ -41,10 +42,14 @@ NO_TASK = Task("")  # The keys of a diagnosis do not read the task.
 
 
 class Overruled(NamedTuple):
-    """A row in which the strong model has returned another output than the step's own model."""
+    """A row in which the strong model has returned another output than the step's own model.
+
+    If it `is_shared`, the second model agrees with the step's own, so an escalation keeps it.
+    """
 
     row: StoredRow
     data: bytes
+    is_shared: bool
 
 
 @dataclass(eq=False)
@@ -59,7 +64,6 @@ class StepFinding:
         spot_checks: The number of those rows that the strong model has answered too.
         upheld: The number of disputes in which the strong model agrees with the stored output.
         overruled: The stored outputs that the strong model contradicts.
-        shared: The number of those that the second model agrees with.
         fields: The number of overruled outputs in which each field differs.
         followed: For some overruled outputs, whether the strong model's output changes the result.
     """
@@ -72,7 +76,6 @@ class StepFinding:
     spot_checks: int = 0
     upheld: int = 0
     overruled: list[Overruled] = field(default_factory=list)
-    shared: int = 0
     fields: Counter[str] = field(default_factory=Counter)
     followed: list[bool] = field(default_factory=list)
 
@@ -85,6 +88,11 @@ class StepFinding:
     def disputes(self) -> int:
         """The number of rows in which the second model disagrees or has no usable output."""
         return self.rows - len(self.agreed)
+
+    @property
+    def shared(self) -> int:
+        """The number of overruled outputs that the second model agrees with."""
+        return sum(output.is_shared for output in self.overruled)
 
     @property
     def shared_rate(self) -> float:
@@ -110,6 +118,35 @@ class StepFinding:
     def is_harmful(self) -> bool:
         """Whether the step is suspect and its overruled outputs affect the final result."""
         return self.is_suspect and self.harmful_share >= _MIN_FOLLOWED_SHARE
+
+    @property
+    def refuted(self) -> set[Protection]:
+        """The votes that would break more rows than they repair, according to known answers."""
+        shared = [output for output in self.overruled if output.is_shared]
+        disputed = [output for output in self.overruled if not output.is_shared]
+        votes = set[Protection]()
+        if self._is_own_model_better(disputed):
+            votes.add("escalate")
+        # The strong model alone differs from an escalation only in the shared outputs.
+        if self._is_own_model_better(shared) or self._is_own_model_better(self.overruled):
+            votes.add("strong")
+        return votes
+
+    def _is_own_model_better(self, outputs: Sequence[Overruled]) -> bool:
+        """Return True if too many rows have ended right although these outputs were overruled.
+
+        Other steps err too, so the yardstick is the share of right rows among the step's remaining
+        rows. Rows with a harmless change reach that share. Rows with a harmful change reach half of
+        it if both models are right equally often.
+        """
+        overruled = {output.row for output in self.overruled}
+        others = [row.is_right for row in self.subject.rows if row not in overruled]
+        usual = fmean([grade for grade in others if grade is not None] or [1])
+        grades = [output.row.is_right for output in outputs if output.row.is_right is not None]
+        if sum(grades) < MIN_OVERRULED:
+            return False
+        break_even = usual * (1 - self.harmful_share / 2)
+        return _wilson_bound(sum(grades), len(grades), -_Z_95) > break_even
 
     @property
     def _next_rows(self) -> list[StoredRow]:
@@ -228,8 +265,7 @@ async def _arbitrate(
         finding.upheld += is_upheld and not is_spot_check
         if reply.data is None or is_upheld:
             continue
-        finding.overruled.append(Overruled(row, reply.data))
-        finding.shared += is_spot_check
+        finding.overruled.append(Overruled(row, reply.data, is_shared=is_spot_check))
         function = finding.function
         values = decode_output(stored), decode_output(reply.data)
         names = differing_fields(*values, function.key, NO_TASK, function.output_type.shape)

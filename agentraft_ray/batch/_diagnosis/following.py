@@ -2,23 +2,26 @@
 
 The strong model's output takes the place of the stored one, and only the steps that read a changed
 value run again. A step that errs at random would make every earlier change look harmful, so such a
-step is also run with the strong model on both inputs.
+step is also run with the strong model on both inputs. After a checked node, the rest of its graph
+runs in the same way.
 """
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from graphlib import TopologicalSorter
+from itertools import batched
 
 from agentraft_ray._batch_table.entry import Entry
+from agentraft_ray._core.compiler.compiled_pipeline import StepFunction
 from agentraft_ray._core.compiler.versions import runs_code
 from agentraft_ray._core.worker.output_keys import agree
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import is_same_value
 from agentraft_ray.batch._diagnosis.findings import NO_TASK, StepFinding
-from agentraft_ray.batch._diagnosis.prober import ProbeCall, Prober
-from agentraft_ray.batch._diagnosis.stored_rows import StoredRow
-from agentraft_ray.batch._diagnosis.subjects import can_run_alone
+from agentraft_ray.batch._diagnosis.prober import ProbeCall, Prober, ProbeReply
+from agentraft_ray.batch._diagnosis.stored_rows import StoredRow, read_updates
+from agentraft_ray.batch._diagnosis.subjects import can_run_alone, list_acting_nodes
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline._placeholders import value_of
 
@@ -46,20 +49,27 @@ class _Change:
 
 async def follow(prober: Prober, findings: Sequence[StepFinding]) -> None:
     """Set `StepFinding.followed`. A step whose first changes all reach the result needs no more."""
-    # A graph cannot continue from a replaced update, so the errors of a node count as harmful.
+    steps = prober.compiled.pipeline.block
     suspects = [
-        finding for finding in findings if finding.is_suspect and not finding.subject.step._is_node
+        finding
+        for finding in findings
+        if finding.is_suspect and not list_acting_nodes(steps[finding.subject.position])
     ]
     for limit in (_FIRST_FOLLOWED, MAX_FOLLOWED):
         changes = {
             _Change(row, {finding.subject.position: data}): finding
             for finding in suspects
-            for row, data in finding.overruled[len(finding.followed) : limit]
+            for row, data, _ in finding.overruled[len(finding.followed) : limit]
         }
+        for finding in suspects:
+            if finding.subject.step._is_node:
+                own = [change for change in changes if changes[change] is finding]
+                await _finish_graph(prober, finding, findings, own)
         await _propagate(prober, findings, changes)
         for change, finding in changes.items():
             finding.followed.append(change.is_harmful)
-        suspects = [finding for finding in suspects if not all(finding.followed)]
+        # Harmless changes can make a vote look refuted, so their share must then be known better.
+        suspects = [finding for finding in suspects if finding.refuted or not all(finding.followed)]
 
 
 async def needs_receipts(
@@ -77,6 +87,62 @@ async def needs_receipts(
     changes = [_Change(row, {}, has_receipts=False) for row in rows if row in tested]
     await _propagate(prober, findings, changes)
     return any(change.is_harmful for change in changes)
+
+
+async def _finish_graph(
+    prober: Prober, node: StepFinding, findings: Sequence[StepFinding], changes: Sequence[_Change]
+) -> None:
+    """Turn each change of a node's update into the change of its graph's output, if any."""
+    step = node.subject.position
+    graph = prober.compiled.pipeline.block[step]
+    function = replace(prober.compiled.functions[step], key=None)
+    client = prober.experiment.runner.client
+    calls = dict[_Change, tuple[ProbeCall, ProbeCall]]()
+    for change in changes:
+        visit = change.row
+        assert visit.whole is not None
+        others = await read_updates(client, visit.whole, step)
+        others.pop(visit.visit_name, None)
+        before, after = (
+            ProbeCall(visit.whole, step, updates=((visit.visit_name, update), *others.items()))
+            for update in (visit.outputs[step], change.outputs.pop(step))
+        )
+        calls[change] = before, after
+        change.row = visit.whole
+
+    differing = dict[_Change, ProbeReply]()
+    replies = await prober.run([after for _, after in calls.values()])
+    for change, reply in zip(changes, replies, strict=True):
+        effects = _list_effects(change.row.entry, graph.name, *graph._nodes)
+        if not await _is_unchanged(function, reply, change.row.outputs[step], effects):
+            differing[change] = reply
+
+    if any(
+        other.is_suspect and other.subject.position == step and other is not node
+        for other in findings
+    ):
+        strong = node.subject.models.strong
+        controls = [call._replace(voter=strong) for change in differing for call in calls[change]]
+        pairs = batched(await prober.run(controls), 2, strict=True)
+        for change, (old, new) in zip([*differing], pairs, strict=True):
+            if await _is_unchanged(function, new, old.data, _list_effects(old.entry)):
+                del differing[change]
+
+    for change, reply in differing.items():
+        effects = _list_effects(change.row.entry, graph.name, *graph._nodes)
+        if reply.data is None or _list_effects(reply.entry) != effects:
+            change.is_harmful = True
+        else:
+            change.outputs[step] = reply.data
+
+
+async def _is_unchanged(
+    function: StepFunction, reply: ProbeReply, data: bytes | None, effects: list[tuple[str, str]]
+) -> bool:
+    """Return True if a probe has this output and these effects."""
+    return _list_effects(reply.entry) == effects and await agree(
+        function, NO_TASK, data, reply.data
+    )
 
 
 async def _propagate(
@@ -170,8 +236,9 @@ async def _without_noise(
     ]
 
 
-def _list_effects(entry: Entry, step: str | None = None) -> list[tuple[str, str]]:
-    effects = (effect for effect in entry.effects if step in (None, effect.step))
+def _list_effects(entry: Entry, *steps: str) -> list[tuple[str, str]]:
+    """Return the effects of these steps, or of all steps."""
+    effects = (effect for effect in entry.effects if not steps or effect.step in steps)
     return sorted(
         (effect.name, effect.arguments) for effect in effects if effect.status != "failed"
     )

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from numbers import Real
+from statistics import fmean
 
 from msgspec import structs
 
@@ -27,9 +28,16 @@ from agentraft_ray.batch._diagnosis.probe_step import NO_CHECK, build_probe_pipe
 from agentraft_ray.batch._diagnosis.prober import Prober, ProbesPaused, explain_pause
 from agentraft_ray.batch._diagnosis.ranking import with_plan
 from agentraft_ray.batch._diagnosis.stored_rows import RowSample, draw_rows
-from agentraft_ray.batch._diagnosis.subjects import Models, Subject, find_subjects, protect
+from agentraft_ray.batch._diagnosis.subjects import (
+    Models,
+    Subject,
+    find_subjects,
+    list_acting_nodes,
+    protect,
+)
 from agentraft_ray.batch._quality.comparer import compare_batches
 from agentraft_ray.batch._quality.experiment import BatchExperiment, Confirm
+from agentraft_ray.batch._quality.grading import Grader
 from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.batch._rows.coordinator_port import CoordinatorPort
 from agentraft_ray.batch._rows.outcomes import refresh_rows
@@ -131,6 +139,14 @@ class BatchDiagnosis:
                 f"target must be between 0 and 1, and needs a confirmation, got {self.target!r} "
                 f"with sample={self.sample}."
             )
+        steps = coordinator.compiled.pipeline.block
+        acting = [f"{step.name}/{node}" for step in steps for node in list_acting_nodes(step)]
+        if acting and self.sample:
+            raise InvalidConfig(
+                f"A confirmation must have no Node(acts=True), got {', '.join(acting)}. Its "
+                'actions would happen again. Make them effects and write acts="declared", or omit '
+                "the confirmation with sample=0 (--sample 0)."
+            )
         if self.judge is not None and (missing := self.judge.missing()):
             raise InvalidConfig(f"The judge must be able to run. {' '.join(missing)}")
         validate_settings(budget=self.budget)
@@ -138,7 +154,8 @@ class BatchDiagnosis:
         stored = head.settings
         self.budget = self.budget or Budget(tokens=stored.budget_tokens, usd=stored.budget_usd)
         version = PipelineVersion.of(coordinator.compiled, head).id
-        self._drawn = await draw_rows(coordinator.client, table, version, confirms=self.sample > 0)
+        grader = Grader.of_pipeline(coordinator.client, table, coordinator.compiled)
+        self._drawn = await draw_rows(grader, version, confirms=self.sample > 0)
         has_answers = all(row.entry.right_answer() for row in self._drawn.rows)
         if self.target is not None and not has_answers:
             raise InvalidConfig(
@@ -226,9 +243,12 @@ class BatchDiagnosis:
         """Choose and confirm the votes, and add reviews if they miss the target."""
         plan = choose_votes(self._findings, takes_all=self.target is not None)
         found = await self._confirm(found, plan)
-        if self.target is None or found.confirmed is None:
+        if self.target is None or (found.plan and found.confirmed is None):
             return found
-        wrong = found.confirmed.wrong.rate or 0.0
+        if found.confirmed is None:  # No vote helps, so the batch itself shows the wrong rows.
+            wrong = fmean(row.is_right is False for row in self._drawn.rows)
+        else:
+            wrong = found.confirmed.wrong.rate or 0.0
         if 1 - wrong >= self.target:
             return found
         reviewed = add_reviews(self._findings, plan, 1 - (1 - self.target) / wrong)

@@ -50,6 +50,7 @@ class ProbeCall(NamedTuple):
         changed: The encoded outputs that replace the stored outputs, by position.
         is_judged: Whether a judge reads the stored output, and the step does not run.
         has_receipts: Whether an effect returns its stored result if its arguments are unchanged.
+        updates: See `Probe`.
     """
 
     row: StoredRow
@@ -58,6 +59,7 @@ class ProbeCall(NamedTuple):
     changed: Mapping[int, bytes] = {}
     is_judged: bool = False
     has_receipts: bool = True
+    updates: tuple[tuple[str, bytes], ...] = ()
 
 
 class ProbeReply(NamedTuple):
@@ -132,7 +134,11 @@ class Prober:
         has_estimates = (await self.table.head()).has_estimates
         replies = [await self._read_reply(entries[row.key], has_estimates) for row in rows]
         for request, reply in zip(requests, replies, strict=True):
-            if request.voter and reply.data is not None and not request.row.node:
+            if (
+                request.voter
+                and reply.data is not None
+                and not (request.row.node or request.updates)
+            ):
                 self.read.setdefault(request.step, set()).update(reply.read)
         return replies
 
@@ -159,7 +165,7 @@ class Prober:
         if request.is_judged:
             steps.append(request.step)
         given = tuple((step, outputs[step]) for step in steps)
-        probe = Probe(request.step, request.voter, given, row.node, row.visit)
+        probe = Probe(request.step, request.voter, given, row.node, row.visit, request.updates)
         tools = scope.read_only if runs_code(self.compiled.pipeline.block[request.step]) else ()
         content = digest_of_parts(row.entry.content, msgpack.encode((probe, tools)))
         if not request.has_receipts:

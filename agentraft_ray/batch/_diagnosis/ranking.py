@@ -36,6 +36,7 @@ def with_plan(
             followed=len(finding.followed),
             harmful=sum(finding.followed),
             fields=tuple(name for name, _ in finding.fields.most_common()),
+            refuted=tuple(sorted(finding.refuted)) if finding.is_harmful else (),
             advice=advice,
             added_cost=(score_step(finding, advice).usd - score.usd) / usd,
         )

@@ -18,12 +18,22 @@ from agentraft_ray._core.protocol.state.nodes import node_key
 from agentraft_ray._core.protocol.state.run_state import RunState
 from agentraft_ray._node_runs import list_nodes_by_step
 from agentraft_ray._util.identity import digest
+from agentraft_ray.batch._quality.grading import Grader
 from agentraft_ray.client import Client
 from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["MAX_ROWS", "MIN_ROWS", "RowSample", "StoredRow", "draw_rows", "read_row", "read_visit"]
+__all__ = [
+    "MAX_ROWS",
+    "MIN_ROWS",
+    "RowSample",
+    "StoredRow",
+    "draw_rows",
+    "read_row",
+    "read_updates",
+    "read_visit",
+]
 
 MIN_ROWS = 20
 MAX_ROWS = 120
@@ -39,9 +49,12 @@ class StoredRow:
         models: The names of the models in the steps' recorded calls. It omits the steps whose
             outputs a human has entered.
         parents: The steps that have started a child run or a checked node.
-        visits: The child runs of each checked node that are committed, by step and node.
+        visits: The child runs of the committed visits, by step, checked node and name of the visit.
         node: The checked node if this is the result of `read_visit`, or "".
         visit: The task of that node's visit.
+        visit_name: The name of that visit.
+        whole: The row to which that visit belongs.
+        is_right: Whether the pipeline's own result matches the row's known answer, or None.
     """
 
     entry: Entry
@@ -50,9 +63,12 @@ class StoredRow:
     costs: dict[int, Cost]
     models: dict[int, set[str]]
     parents: set[int]
-    visits: dict[int, dict[str, list[str]]]
+    visits: dict[int, dict[str, dict[str, str]]]
     node: str = ""
     visit: TaskRecord | None = None
+    visit_name: str = ""
+    whole: StoredRow | None = None
+    is_right: bool | None = None
 
 
 @dataclass(frozen=True)
@@ -76,9 +92,7 @@ class RowSample:
         return fmean(row.entry.run_cost.usd_at_least for row in self.rows)
 
 
-async def draw_rows(
-    client: Client, table: BatchTable, version: str, *, confirms: bool
-) -> RowSample:
+async def draw_rows(grader: Grader, version: str, *, confirms: bool) -> RowSample:
     """Draw the same random rows in every call. If `confirms`, at least half of the rows remain.
 
     These include the rows of earlier confirmations, which so stay valid if the batch changes.
@@ -86,6 +100,7 @@ async def draw_rows(
     Raises:
         InvalidConfig: Too few of them have succeeded with this version of the pipeline.
     """
+    client, table = grader.client, grader.table
     tried = await _read_confirming_keys(client, table) if confirms else set()
     ended = 0
     drawn = list[Entry]()
@@ -100,7 +115,8 @@ async def draw_rows(
         is_current = entry.version == version and not entry.input_changed
         if entry.status == "succeeded" and is_current:
             with contextlib.suppress(RunExpired, RunNotFound):
-                rows.append(await read_row(client, table, entry))
+                row = await read_row(client, table, entry)
+                rows.append(dataclasses.replace(row, is_right=await _is_right(grader, entry)))
     needed = 2 * MIN_ROWS if confirms else MIN_ROWS
     if ended < needed:
         can_omit = confirms and ended >= MIN_ROWS
@@ -123,6 +139,14 @@ async def draw_rows(
             f"{advice}"
         )
     return RowSample(rows, frozenset(entry.key for entry in drawn), ended - len(drawn))
+
+
+async def _is_right(grader: Grader, entry: Entry) -> bool | None:
+    # Labels do not count. They would change the plan whose confirmation they are meant to grade.
+    if not entry.has_table_answer:
+        return None
+    grades = (await grader.grade_row(entry)).grades
+    return {"right": True, "wrong": False}.get(grades.own) if grades else None
 
 
 async def _read_confirming_keys(client: Client, table: BatchTable) -> set[str]:
@@ -148,8 +172,9 @@ async def read_visit(client: Client, row: StoredRow, step: int, node: str) -> St
 
     Several visits of one row would be no independent trials.
     """
-    run_id = min(row.visits[step][node], key=lambda run_id: digest(run_id.encode()))
-    visit = await _read_run(client, run_id, row.entry)
+    run_ids = row.visits[step][node]
+    name = min(run_ids, key=lambda name: digest(run_ids[name].encode()))
+    visit = await _read_run(client, run_ids[name], row.entry)
     task = visit.task
     return dataclasses.replace(
         row,
@@ -158,7 +183,19 @@ async def read_visit(client: Client, row: StoredRow, step: int, node: str) -> St
         models={step: visit.models[0]},
         node=node,
         visit=TaskRecord(task.goal, task.inputs, "", visit=task.visit, enums=task.enums),
+        visit_name=name,
+        whole=row,
     )
+
+
+async def read_updates(client: Client, row: StoredRow, step: int) -> dict[str, bytes]:
+    """Return the encoded updates of a graph's visits by name, except those that have expired."""
+    updates = {}
+    for run_ids in row.visits[step].values():
+        for name, run_id in run_ids.items():
+            with contextlib.suppress(RunExpired, RunNotFound):
+                updates[name] = (await _read_run(client, run_id, row.entry)).outputs[0]
+    return updates
 
 
 async def _read_run(client: Client, run_id: str, entry: Entry) -> StoredRow:
@@ -186,9 +223,9 @@ async def _read_run(client: Client, run_id: str, entry: Entry) -> StoredRow:
     return row
 
 
-def _list_visits(state: RunState, step: int) -> dict[str, list[str]]:
-    visits = defaultdict(list)
+def _list_visits(state: RunState, step: int) -> dict[str, dict[str, str]]:
+    visits = defaultdict[str, dict[str, str]](dict)
     for visit in list_nodes_by_step(state).get(step, ()):
         if visit.status == "committed":
-            visits[node_key(visit.name)].append(visit.run_id)
+            visits[node_key(visit.name)][visit.name] = visit.run_id
     return visits

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import random
 import signal
 import subprocess
 import sys
@@ -17,6 +18,7 @@ import pytest
 from agentraft_ray import Budget, Pipeline, Step, StepContext, Vote, keys, llm, wrap
 from agentraft_ray._batch_table.registry import list_batch_names
 from agentraft_ray.batch import AsyncBatch
+from agentraft_ray.batch._display import progress_text
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation import Audit, ComparisonAudit
 from agentraft_ray.testing.model_server import ModelServer, Reply
@@ -162,18 +164,74 @@ async def test_labels_of_an_audit_give_the_success_rate() -> None:
     assert 25 <= rates.right.of == rates.right.count > rates.right_before.count
 
 
+class WorseStrongModel(Sums):
+    def answer(self, model: str, step: int, value: int) -> dict[str, Any]:
+        error = model == "large" and value % 30_000 > 0
+        return {"total": value + step + error, "note": "done"}
+
+
 @pytest.mark.parametrize("target", [None, 0.95])
 async def test_lines_that_lose_right_rows_are_not_advised(target: float | None) -> None:
-    class WorseStrongModel(Sums):
-        def answer(self, model: str, step: int, value: int) -> dict[str, Any]:
-            error = model == "large" and value % 30_000 > 0
-            return {"total": value + step + error, "note": "done"}
-
     async with finished(WorseStrongModel(1), 40) as (_, batch):
         found = await batch.diagnose(**MODELS, target=target)
+    assert (found.plan, found.comparison, found.steps[0].refuted) == ({}, None, ("strong",))
+    assert "Not advised for s1: strong, because the known answers" in str(found)
+
+
+async def test_loss_that_only_labels_show_is_reported() -> None:
+    async with finished(WorseStrongModel(1), 40, has_answers=False) as (coordinator, batch):
+        audit = Audit(coordinator, "sums")
+        await audit.draw(size=40)
+        for item in await audit.unlabelled(None):
+            await audit.label(item.run_id, "right")
+        found = await batch.diagnose(**MODELS)
     assert "A loss is confirmed" in str(found)
     assert "Add these arguments" not in str(found)
     assert "Do not add these arguments" in str(found)
+
+
+async def test_known_answers_keep_the_strong_model_from_outputs_that_it_would_break() -> None:
+    class Mixed(Sums):
+        def answer(self, model: str, step: int, value: int) -> dict[str, Any]:
+            # Only the own model errs at step 1, only the strong one at step 3, and both at step 2.
+            rates = {("small", 1): 0.3, ("small", 2): 0.25, ("large", 2): 0.2, ("large", 3): 0.4}
+            chance = random.Random(f"{model} {step} {value // 10_000}").random()
+            error = (chance < rates.get((model, step), 0)) * (100 if model == "small" else 1_000)
+            return {"total": value + step + error, "note": "done"}
+
+    async with finished(Mixed(3), 60) as (_, batch):
+        found = await batch.diagnose(**MODELS, sample=0)
+    assert {step.name: step.advice for step in found.steps} == {
+        "s1": "escalate",
+        "s2": "escalate",
+        "s3": None,
+    }
+
+
+async def test_target_adds_reviews_if_known_answers_refute_every_vote() -> None:
+    class BothErr(Sums):
+        def answer(self, model: str, step: int, value: int) -> dict[str, Any]:
+            row = value // 10_000
+            error = 2 * (row % 5 > 0) if model == "large" else row % 5 == 0
+            return {"total": value + step + error, "note": "done"}
+
+    async with finished(BothErr(1), 60) as (_, batch):
+        found = await batch.diagnose(**MODELS, target=0.99)
+    assert [(step.refuted, step.advice) for step in found.steps] == [(("strong",), "review")]
+    assert found.confirmed
+    assert found.confirmed.wrong.count == 0
+
+
+async def test_progress_counts_probes_and_then_rows() -> None:
+    lines = list[str]()
+    async with finished(Sums(1, errors={1: 0.4}), 40) as (_, batch):
+        found = await batch.diagnose(
+            **MODELS, progress=lambda now: lines.append(progress_text(now))
+        )
+    probing = [line for line in lines if "rows" not in line]
+    assert lines[: len(probing)] == probing
+    assert probing[-1].startswith(f"{found.probes}/{found.probes} probes")
+    assert lines[-1].startswith("20/20 rows")
 
 
 @pytest.mark.parametrize("has_answers", [True, False])

@@ -2,7 +2,9 @@
 
 import contextlib
 import json
+import random
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from typing import Any, TypedDict
 
 import pytest
@@ -11,9 +13,10 @@ from langchain_core.language_models import FakeListChatModel
 from langchain_openai import ChatOpenAI
 from langgraph.graph import START, StateGraph
 
-from agentraft_ray import Pipeline, Step, Vote, keys, wrap
+from agentraft_ray import Pipeline, Step, StepContext, Task, Vote, keys, wrap
 from agentraft_ray.agents import Node, current_step, langgraph
 from agentraft_ray.batch import AsyncBatch
+from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing.model_server import ModelServer
 from tests.batch.diagnosis.chains import MODELS, PRICES, SECOND, STRONG, Sums
 
@@ -110,3 +113,111 @@ async def test_equal_messages_agree_and_a_node_with_another_provider_is_unmeasur
     ]
     assert not other.steps
     assert "the graph's model must be the voter" in other.unmeasured["graph/model"]
+
+
+class Figures(TypedDict, total=False):
+    first: int
+    unread: int
+    last: int
+
+
+def build_figures(act: Any) -> Any:
+    """Return a graph in which three nodes err at random, and no node reads `unread`."""
+    chance = random.Random(0)
+
+    def build_node(field: str) -> Any:
+        async def node(state: Figures) -> dict[str, int]:
+            ctx = current_step()
+
+            async def ask() -> int:
+                ctx.spend(tokens=10, usd=0.1 if ctx.voter == STRONG else 0.01)
+                errs = ctx.voter in (None, "own") and chance.random() < 0.7
+                return state["first"] + 1 + errs * chance.randint(1, 1_000)
+
+            return {field: await ctx.call(ask, name=ctx.voter or "own", kind="model")}
+
+        return node
+
+    nodes = [(f"find_{field}", build_node(field)) for field in Figures.__annotations__]
+    builder = StateGraph(Figures).add_sequence([*nodes, ("act", act)])
+    return builder.add_edge(START, "find_first").compile()
+
+
+FIGURES = dict.fromkeys(("find_first", "find_unread", "find_last"))
+
+
+def start(ctx: Any) -> Figures:
+    return {"first": ctx.task.inputs["start"]}
+
+
+@pytest.mark.parametrize("reader", ["nothing", "effect", "later step"])
+async def test_node_is_protected_only_if_its_errors_reach_the_result_or_an_effect(
+    reader: str,
+) -> None:
+    sums = Sums(1)
+
+    async def act(state: Figures) -> Figures:
+        if reader == "effect":
+            await current_step().once("pay", sums.payments.append, state["unread"])
+        return {}
+
+    checks = FIGURES | {"act": Node(acts="declared")}
+    graph = langgraph(build_figures(act), "", start, checks=checks)
+    fields = ["last", "unread"] if reader == "later step" else ["last"]
+    result = Step("result", lambda ctx: [ctx.outputs["graph"][field] for field in fields])
+    if reader == "nothing":
+        graph = langgraph(build_figures(act), "", start, output="last", checks=checks)
+        result = Step("result", lambda ctx: ctx.outputs["graph"])
+    pipeline = Pipeline([Step("graph", graph), result])
+    async with wrap(pipeline, store="memory", prices=PRICES) as runner:
+        batch = runner.batch(**sums.table(20, has_answers=False), goal="Add", max_concurrency=1).aio
+        await batch.run()
+        found = await batch.diagnose(**MODELS, sample=0)
+    expected = {"graph/find_first": (3, 3), "graph/find_last": (3, 3)}
+    expected["graph/find_unread"] = (0, 10) if reader == "nothing" else (3, 3)
+    assert {step.name: (step.harmful, step.followed) for step in found.steps} == expected
+    assert {*found.plan} == {name for name, (harmful, _) in expected.items() if harmful}
+    assert len(sums.payments) == 20 * (reader == "effect")
+
+
+def build_payer(sums: Sums) -> Any:
+    async def act(state: Figures) -> Figures:
+        sums.payments.append(state["last"])
+        return {}
+
+    checks = {"find_last": None, "act": Node(acts=True)}
+    return langgraph(build_figures(act), "", start, output="last", checks=checks)
+
+
+async def test_node_that_acts_directly_stops_a_child_run_and_an_experiment() -> None:
+    sums = Sums(1, errors={1: 0.5})
+    child = Step("graph", build_payer(sums))
+
+    async def parent(ctx: StepContext) -> Any:
+        return await ctx.run(child, Task("Pay", {"start": ctx.outputs["s1"].total}))
+
+    async with ModelServer(sums) as server:
+        [first] = sums.steps(server.base_url("openai"))
+        pipeline = Pipeline([first, Step("parent", parent)])
+        async with wrap(pipeline, store="memory", prices=PRICES) as runner:
+            batch = runner.batch(**sums.table(20, has_answers=False)).aio
+            await batch.run()
+            with pytest.raises(InvalidConfig, match="effects or read-only, got act"):
+                await batch.diagnose(**MODELS, sample=0)
+            edited = Pipeline([replace(first, version="2"), Step("parent", parent)])
+            async with wrap(edited, store=runner.client.store, prices=PRICES) as other:
+                experiment = other.batch(name="sums").aio.experiment
+                with pytest.raises(InvalidConfig, match="effects or read-only, got act"):
+                    await experiment(sample=2)
+                assert len(sums.payments) == 20
+                assert (await experiment(sample=2, read_only=["act"])).rows == 2
+
+
+async def test_node_that_acts_directly_never_runs_again() -> None:
+    sums = Sums(1)
+    async with finished(sums, build_payer(sums), 40) as batch:
+        with pytest.raises(InvalidConfig, match=r"got graph/act\. .*sample=0"):
+            await batch.diagnose(**MODELS, confirm=True)
+        found = await batch.diagnose(**MODELS, sample=0)
+    assert ([*found.plan], found.steps[0].followed) == (["graph/find_last"], 0)
+    assert len(sums.payments) == 40

@@ -470,6 +470,8 @@ class Probe(LogValue, frozen=True):
             step itself if its output is judged.
         node: The checked node of the step that runs in its place, or "".
         visit: The stored task of one visit of that node.
+        updates: For the step of a graph, the name and the encoded update of each visit that does
+            not run. The first update is a replacement, so the visits after that one run again.
     """
 
     step: int
@@ -477,6 +479,7 @@ class Probe(LogValue, frozen=True):
     outputs: tuple[tuple[int, bytes], ...]
     node: str = ""
     visit: TaskRecord | None = None
+    updates: tuple[tuple[str, bytes], ...] = ()
 
 
 class ExperimentScope(LogValue, frozen=True):

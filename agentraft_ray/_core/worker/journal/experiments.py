@@ -41,6 +41,7 @@ __all__ = [
     "call_key",
     "child_place",
     "create_interceptor",
+    "reject_unconfirmed",
     "stop_in",
     "unconfirmed_tool",
 ]
@@ -69,6 +70,13 @@ def unconfirmed_tool(error: str) -> str | None:
     """Return the name of the tool at which an experiment has stopped a run, or None."""
     found = _STOP.search(error)
     return found["name"] if found and found["kind"] == _UNCONFIRMED_TOOL else None
+
+
+def reject_unconfirmed(scope: ExperimentScope | None, tool: str) -> NonRetryableError | None:
+    """Return the error that stops an experiment at a tool, or None if the tool may run."""
+    if scope is None or scope.read_only is None or tool in scope.read_only:
+        return None
+    return NonRetryableError(f"{_UNCONFIRMED_TOOL} '{tool}'.")
 
 
 def call_key(name: str, arguments: bytes, shown: bytes | None) -> bytes:
@@ -110,12 +118,10 @@ class ExperimentInterceptor:
             if recorded.is_error:
                 raise decode_failure(recorded.data)[0]
             return Substitute(recorded.data, payload_of(recorded.view) if recorded.view else None)
-        allowed = self._scope.read_only
-        if trace is None or trace.kind != "tool" or allowed is None:
+        if trace is None or trace.kind != "tool" or trace.name in BUILT_IN_READS:
             return None
-        if trace.name not in allowed and trace.name not in BUILT_IN_READS:
-            message = f"{_UNCONFIRMED_TOOL} '{trace.name}'."
-            await call.abort(NonRetryableError(message))
+        if error := reject_unconfirmed(self._scope, trace.name):
+            await call.abort(error)
         return None
 
     def _count(self, key: bytes, call: InterceptedCall) -> int:
