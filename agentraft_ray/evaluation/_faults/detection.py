@@ -13,7 +13,7 @@ from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline, Hos
 from agentraft_ray._core.engine.judging import verify_output
 from agentraft_ray._core.log.outputs import History, PastType
 from agentraft_ray._core.protocol.data.waits import abbreviate
-from agentraft_ray._core.worker.output_keys import key_of
+from agentraft_ray._core.worker.output_keys import agree
 from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._util.verdicts import plain_name
 from agentraft_ray.evaluation._faults.injection import Injection
@@ -63,9 +63,7 @@ class Detector:
             return False
         function = self._compiled.functions[step % self.plan.width]
         task = clean.task(self._compiled)
-        return await key_of(injection.data, function, task) != await key_of(
-            clean.output(step), function, task
-        )
+        return not await agree(function, task, injection.data, clean.output(step))
 
     def guard(self, run: SandboxRun, stability: Stability) -> TrialRun:
         """Return whether a guard detected the faulty arguments that were injected into a run."""

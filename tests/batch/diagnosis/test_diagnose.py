@@ -45,6 +45,7 @@ async def finished(
 async def test_votes_protect_the_steps_whose_errors_reach_the_result(tmp_path: Path) -> None:
     sums = Sums(4, notes={1: 0.5}, errors={2: 0.25}, shared={4: 0.4})
     async with finished(sums, 60, pays=True) as (_, batch):
+        assert "agentraft batch diagnose" in str(await batch.report())
         before = await batch.rows()
         planned = await batch.diagnose(**MODELS, dry_run=True)
         assert not sums.calls
@@ -585,7 +586,7 @@ PROGRAM = """
 import asyncio, os, signal, sys
 from agentraft_ray import Limits, Price, Step, wrap
 
-url, command = sys.argv[1:]
+url, command, phase = sys.argv[1:]
 
 
 async def double(ctx) -> int:
@@ -599,31 +600,36 @@ async def double(ctx) -> int:
 async def main():
     def on_event(event):
         started.append(event.type.value)
-        if command == "die" and started.count("step_start") == 12:
+        # The 40 probes come first, and then the confirmation's rows.
+        if command == "die" and started.count("step_start") == (12 if phase == "probes" else 48):
             os.kill(os.getpid(), signal.SIGKILL)
 
     started = []
     settings = {"limits": Limits(lease_ttl_s=1), "encryption_key": bytes(32), "on_event": on_event}
     prices = {"b": Price(1, 1), "c": Price(9, 9)}
     async with wrap(Step("double", double), store=url, prices=prices, **settings) as shop:
-        rows = [{"id": number} for number in range(20)]
+        rows = [{"id": number} for number in range(20 if phase == "probes" else 40)]
         batch = shop.batch(rows, name="june", id_column="id", max_concurrency=1).aio
         if command == "run":
             await batch.run()
         else:
-            assert (await batch.diagnose(second="b", strong="c", sample=0)).plan
+            sample = 0 if phase == "probes" else 10
+            assert (await batch.diagnose(second="b", strong="c", sample=sample)).plan
 
 
 asyncio.run(main())
 """
 
 
-def test_diagnosis_continues_after_a_kill_without_repeating_a_call(tmp_path: Path) -> None:
+@pytest.mark.parametrize("phase", ["probes", "confirmation"])
+def test_diagnosis_continues_after_a_kill_without_repeating_a_call(
+    tmp_path: Path, phase: str
+) -> None:
     (tmp_path / "shop.py").write_text(PROGRAM)
     with running(binaries()["bundled"]) as server:
 
         def calls(command: str, code: int = 0) -> Counter[str]:
-            arguments = [sys.executable, tmp_path / "shop.py", server.url, command]
+            arguments = [sys.executable, tmp_path / "shop.py", server.url, command, phase]
             done = subprocess.run(
                 arguments, capture_output=True, text=True, timeout=120, check=False
             )
@@ -633,5 +639,6 @@ def test_diagnosis_continues_after_a_kill_without_repeating_a_call(tmp_path: Pat
         calls("run")
         before = calls("die", -signal.SIGKILL)
         both = before + calls("continue")
-    assert before.total() >= 10
-    assert (len(both), set(both.values())) == (40, {1})
+    assert (10 if phase == "probes" else 41) <= before.total() < both.total()
+    assert set(both.values()) == {1}
+    assert (len(both) == 40) if phase == "probes" else (len(both) >= 50)

@@ -12,6 +12,7 @@ from langchain.agents import create_agent
 from langchain_core.language_models import FakeListChatModel
 from langchain_openai import ChatOpenAI
 from langgraph.graph import START, StateGraph
+from openai import AsyncOpenAI
 
 from agentraft_ray import Pipeline, Step, StepContext, Task, Vote, keys, wrap
 from agentraft_ray.agents import Node, current_step, langgraph
@@ -29,8 +30,14 @@ class State(TypedDict, total=False):
     note: str
 
 
-def connect(server: ModelServer) -> ChatOpenAI:
-    return ChatOpenAI(model="small", base_url=server.base_url("openai"), api_key="unused")
+@contextlib.asynccontextmanager
+async def connect(sums: Sums) -> AsyncIterator[ChatOpenAI]:
+    async with (
+        ModelServer(sums) as server,
+        AsyncOpenAI(base_url=server.base_url("openai"), api_key="unused") as client,
+    ):
+        clients = {"root_async_client": client, "async_client": client.chat.completions}
+        yield ChatOpenAI(model="small", api_key="unused", **clients)
 
 
 def build_graph(sums: Sums, chat: ChatOpenAI) -> Any:
@@ -70,8 +77,8 @@ def prompt(ctx: Any) -> State:
 async def test_vote_protects_only_the_node_that_errs() -> None:
     sums = Sums(2, errors={2: 0.3})
     checks = {"one": None, "two": None, "local": None, "pay": Node(acts="declared")}
-    async with ModelServer(sums) as server:
-        graph = build_graph(sums, connect(server))
+    async with connect(sums) as chat:
+        graph = build_graph(sums, chat)
         function = langgraph(graph, "", prompt, output="total", checks=checks)
         async with finished(sums, function, 40) as batch:
             found = await batch.diagnose(**MODELS)
@@ -97,9 +104,9 @@ async def test_vote_protects_only_the_node_that_errs() -> None:
 
 async def test_equal_messages_agree_and_a_node_with_another_provider_is_unmeasured() -> None:
     sums = Sums(1)
-    async with ModelServer(sums) as server:
+    async with connect(sums) as chat:
         function = langgraph(
-            create_agent(connect(server)),
+            create_agent(chat),
             prompt=lambda ctx: f"Add 1 to {ctx.task.inputs['start']}",
             checks={"model": None},
         )
@@ -162,13 +169,9 @@ async def test_node_is_protected_only_if_its_errors_reach_the_result_or_an_effec
         return {}
 
     checks = FIGURES | {"act": Node(acts="declared")}
-    graph = langgraph(build_figures(act), "", start, checks=checks)
-    fields = ["last", "unread"] if reader == "later step" else ["last"]
-    result = Step("result", lambda ctx: [ctx.outputs["graph"][field] for field in fields])
-    if reader == "nothing":
-        graph = langgraph(build_figures(act), "", start, output="last", checks=checks)
-        result = Step("result", lambda ctx: ctx.outputs["graph"])
-    pipeline = Pipeline([Step("graph", graph), result])
+    output = None if reader == "later step" else "last"
+    graph = langgraph(build_figures(act), "", start, output=output, checks=checks)
+    pipeline = Pipeline([Step("graph", graph), Step("result", lambda ctx: ctx.outputs["graph"])])
     async with wrap(pipeline, store="memory", prices=PRICES) as runner:
         batch = runner.batch(**sums.table(20, has_answers=False), goal="Add", max_concurrency=1).aio
         await batch.run()
