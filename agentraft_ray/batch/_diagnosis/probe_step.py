@@ -5,7 +5,7 @@ own context is changed instead of copied, because `current_step` and the meter r
 """
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Generator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, cast
 
@@ -15,6 +15,7 @@ from agentraft_ray._core.protocol.data.plan import Plan, PlanSpec, plan_of
 from agentraft_ray._core.worker.journal.call import history_of
 from agentraft_ray._core.worker.running_step import RunningStep
 from agentraft_ray._providers.callers import suspend_metering
+from agentraft_ray._util.blocking import is_async
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.errors import NonRetryableError, OutputMismatch, OutputRejected
@@ -53,6 +54,16 @@ class _GivenOutputs:
         return decode_output(data, output_types(self.pipeline)[step])
 
 
+@dataclass(frozen=True)
+class _Deferred:
+    """A coroutine that is created when it is awaited, because a cancelled probe never awaits it."""
+
+    create: Callable[[], Awaitable[Any]]
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self.create().__await__()
+
+
 def build_probe_pipeline(
     pipeline: Pipeline, spec: PlanSpec, protected: Pipeline, judge: Verifier | None = None
 ) -> Pipeline:
@@ -76,7 +87,7 @@ def build_probe_pipeline(
         ctx.outputs = AncestorOutputs(given, position, {})
         ctx.step_name = step.name
         if judge is not None:
-            return _judge_output(judge, ctx, step, given.value(position))
+            return _Deferred(lambda: _judge_output(judge, ctx, step, given.value(position)))
         voting = protected.block[position]
         output_type = output_types(pipeline)[position]
         if scope.probe.visit is not None:
@@ -92,7 +103,8 @@ def build_probe_pipeline(
         elif step._stages:
             ctx.voter = step._stages[0][0]
             ctx.voters = step._stages
-        return _encode_output(given, step, output_type, step(ctx))
+        output = _Deferred(lambda: step(ctx)) if is_async(step.fn) else step(ctx)
+        return _Deferred(lambda: _encode_output(given, step, output_type, output))
 
     timeouts = [step.timeout_s for step in pipeline.block if step.timeout_s]
     timeout_s = max(timeouts) if len(timeouts) == len(pipeline.block) else None
