@@ -309,6 +309,29 @@ def test_date_before_1900_fails_its_row() -> None:
     assert read_cells("a.xlsx") == [FAILED, [dt.time(0), -1]]
 
 
+@pytest.mark.parametrize("number_format", ["yyyy-mm-dd", "mm-dd-yy", "[$-407]mmmm", "d/m h:mm"])
+def test_day_zero_is_no_time_of_day(number_format: str) -> None:
+    early = [dt.date(1899, 12, 30), dt.date(1899, 12, 31), dt.datetime(1899, 12, 31, 9, 30)]  # noqa: DTZ001
+    book = openpyxl.Workbook()
+    for value in ["a", *early, dt.time(0), dt.time(9, 30)]:
+        book.active.append([value])
+    for cell in book.active["A"][1:4]:
+        cell.number_format = number_format
+    book.active["A6"].number_format = '[Red]h:mm "daily"'
+    book.save("a.xlsx")
+    assert read_cells("a.xlsx") == [FAILED, FAILED, FAILED, [dt.time(0)], [dt.time(9, 30)]]
+
+
+def test_early_dates_of_the_1904_system_are_read() -> None:
+    values = [dt.date(1899, 12, 30), dt.datetime(1899, 12, 31, 9, 30), dt.date(1904, 1, 1)]  # noqa: DTZ001
+    book = openpyxl.Workbook()
+    book.epoch = openpyxl.utils.datetime.CALENDAR_MAC_1904
+    for value in ["a", *values, dt.time(0)]:
+        book.active.append([value])
+    book.save("a.xlsx")
+    assert read_cells("a.xlsx") == [[value] for value in (*values, dt.time(0))]
+
+
 @pytest.mark.parametrize(
     "text", ['\n[\n {"a": 1}\n]', '[{"a": 1},\r\n{"a": 2}]', '[{\n"a": 1}]', '[{"a": 1}]\n']
 )

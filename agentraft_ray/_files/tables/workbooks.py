@@ -1,6 +1,7 @@
 """Reads the table of a workbook."""
 
 import datetime as dt
+import functools
 import io
 import zipfile
 from collections.abc import Iterator
@@ -16,7 +17,7 @@ from agentraft_ray._files.tables.base import (
     name_cells,
 )
 from agentraft_ray._files.tables.stray_cells import check_ods_sheets, check_xlsx_sheet
-from agentraft_ray._files.tables.xlsx_sheets import Doubts, XlsxSheet
+from agentraft_ray._files.tables.xlsx_sheets import XlsxSheet
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray.errors import InvalidConfig
 
@@ -114,25 +115,34 @@ def _several_sheets_error(table: str, names: list[str]) -> InvalidConfig:
 def _read_rows(sheet: _Sheet, long_lists: dict[str, str], table: str) -> Records:
     """Yield the cells of the rows that are neither blank nor the declared totals of a table."""
     totals = sheet.xml.totals if sheet.xml else []
-    doubts = sheet.xml.find_doubts() if sheet.xml else Doubts({}, set())
-    for (number, column), address in doubts.uncalculated.items():
+    uncalculated = sheet.xml.find_uncalculated() if sheet.xml else {}
+    for (number, column), address in uncalculated.items():
         if not any(number in rows and column in columns for rows, columns in totals):
             raise InvalidConfig(
                 f"The formulas of {table} must be calculated, got one that may be outdated in "
                 f"{address}. Open the file in a spreadsheet, recalculate it, and save it with "
                 "automatic calculation."
             )
+    # Only a sheet with times of day pays for this pass over its XML.
+    early_dates = functools.cache(lambda: sheet.xml.find_early_dates() if sheet.xml else {})
     for number, row in enumerate(sheet.rows(), 1):
         left = 1 + sheet.cells.start[1]
         cells = [_plain_cell(long_lists.get(cell, cell)) for cell in row]
         for rows, columns in totals:
             if number in rows:
                 cells = [None if at in columns else cell for at, cell in enumerate(cells, left)]
-        if doubts.negative and any(
-            isinstance(cell, dt.time) and (number, at) in doubts.negative
+        dates = {
+            at - left: early_dates()[number, at]
             for at, cell in enumerate(cells, left)
-        ):
-            reason = f"Row {number} of {table} has a date before 1900. Enter that date as text."
+            if isinstance(cell, dt.time) and (number, at) in early_dates()
+        }
+        for index, date in dates.items():
+            cells[index] = date or cells[index]
+        if None in dates.values():
+            reason = (
+                f"Row {number} of {table} has a date before 1900. Enter that date as text. If it "
+                "is a time of day, give its cell a format without a date."
+            )
             yield number, Unreadable(reason, repr(cells))
         elif not is_blank(cells):
             yield number, cells
