@@ -196,30 +196,37 @@ async def apply_unchecked(client: Client, table: BatchTable, compiled: CompiledP
         with contextlib.suppress(RunExpired, RunNotFound, WaitEnded):
             async with _updating_row(client, table.run_id(entry)):
                 run = await RunDecisions.read(client.logs, table.run_id(entry))
-                invalid = await _apply_unchecked(client, run, compiled)
+                made, invalid = await _check_corrections(client, run, compiled)
+                # The values go first, because only a pending correction is checked after a kill.
+                if invalid:
+                    await table.update(position, partial(_without_values, invalid))
+                for decision in made:
+                    await _amend(client, run, [decision])
             if invalid:
-                entry = await table.update(position, partial(_without_values, invalid))
+                [entry] = await table.entries([position])
                 await (await Grader.of(client, table, compiled)).grade_row(entry)
         await table.transact(partial(unlist, position))
 
 
-async def _apply_unchecked(
+async def _check_corrections(
     client: Client, run: RunDecisions, compiled: CompiledPipeline
-) -> list[bytes]:
-    """Apply a run's unchecked corrections, and return the encoded values that are invalid."""
+) -> tuple[list[HumanDecision], list[bytes]]:
+    """Return the decisions for a run's unchecked corrections, and the values that are invalid."""
     state = run.state
+    made = []
     invalid = []
     for entered in filter(is_unchecked_correction, state.objections()):
         result = run.to_correct()
         try:
-            made = await _build_correction(client, state, result, entered, compiled)
+            made.append(await _build_correction(client, state, result, entered, compiled))
         except InvalidConfig as error:
-            made = replace(entered, needs_approval=True, note=f"The value is invalid: {error}")
+            made.append(
+                replace(entered, needs_approval=True, note=f"The value is invalid: {error}")
+            )
             invalid.append(
                 await payload_data(client.logs, state.run_id, entered.output, result.position)
             )
-        await _amend(client, run, [made])
-    return invalid
+    return made, invalid
 
 
 def _without_values(invalid: list[bytes], _: Head, entry: Entry) -> Entry:

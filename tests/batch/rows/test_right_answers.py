@@ -9,6 +9,7 @@ from agentraft_ray import Step, StepContext, Vote, wrap
 from agentraft_ray._batch_table.entry import Entry
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray.batch import AnswerCounts, AsyncBatch
+from agentraft_ray.batch._quality import corrections
 from agentraft_ray.batch._rows.right_answers import add_label, digest_output
 from agentraft_ray.evaluation import Audit
 from tests.batch.versions import Desk, enter_teams, team
@@ -246,6 +247,33 @@ async def test_invalid_value_of_an_auditor_without_the_pipeline_replaces_no_resu
         [row] = await batch.rows()
     assert (row.output, row.cause) == (7, "LabelledWrong:count")
     assert "The value is invalid" in row.reason
+
+
+@pytest.mark.parametrize("is_amended", [False, True])
+async def test_invalid_value_is_no_right_answer_after_a_kill(
+    is_amended: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def count(ctx: StepContext) -> int:
+        return 7
+
+    async def amend_and_die(*arguments: Any) -> None:
+        monkeypatch.setattr(corrections, "_amend", amend)
+        if is_amended:
+            await amend(*arguments)
+        raise InterruptedError
+
+    amend = corrections._amend
+    async with wrap(Step("count", count), store="memory") as coordinator:
+        batch = coordinator.batch([{"n": 0}], name="b", goal="Count").aio
+        await batch.run()
+        await (audit := Audit(coordinator.client, "b")).draw()
+        await audit.label((await batch.rows())[0].run_id, value="seven")
+        monkeypatch.setattr(corrections, "_amend", amend_and_die)
+        with pytest.raises(InterruptedError):
+            await batch.run()
+        await batch.run()
+        [row] = await batch.rows()
+    assert (row.output, row.cause, row.answer) == (7, "LabelledWrong:count", None)
 
 
 @pytest.mark.parametrize(("judged", "is_kept"), [("cards", False), ("loans", True)])
