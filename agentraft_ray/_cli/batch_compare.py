@@ -208,10 +208,14 @@ def compare_command(
     async def draw(size: int, client: Client) -> None:
         await (await open_audit(client)).draw(size, again=again)
 
-    async def label(given: tuple[str, Choice] | None, client: Client) -> ComparisonItem | None:
+    async def label(
+        given: tuple[ComparisonItem, Choice] | None, client: Client
+    ) -> ComparisonItem | None:
         audit = await open_audit(client)
         if given is not None:
-            await audit.label(*given, by=by)
+            item, choice = given
+            audit._note_shown(item.row_id, item.step)
+            await audit.label(item.row_id, choice, by=by)
         return await audit.claim_next(by)
 
     async def compare(client: Client) -> BatchComparison:
@@ -223,7 +227,7 @@ def compare_command(
         given = None
         # No event loop runs during a prompt, because it would delay Ctrl-C.
         while labels and (item := with_client(deployment, functools.partial(label, given))):
-            given = item.row_id, _ask(printer, item)
+            given = item, _ask(printer, item)
         comparison = with_client(deployment, compare)
     return report.print(printer, comparison)
 

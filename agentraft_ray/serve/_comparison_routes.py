@@ -121,10 +121,14 @@ class DrawView:
 
 
 class ComparisonLabel(BaseModel, extra="forbid"):
-    """The right outputs of a drawn row, in the order in which they were shown."""
+    """The right outputs of a drawn row, in the order in which they were shown.
+
+    `step` is that of the shown row, which may need a label for an earlier step and for its results.
+    """
 
     row_id: str = Field(max_length=2_000)
     choice: Choice
+    step: str | None = Field(None, max_length=2_000)
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,6 +293,8 @@ async def label_difference(
     The right output replaces a wrong result, so a label needs the scope `overrule`.
     """
     check_may_correct(services.approvers, principal)
+    if "step" in body.model_fields_set:
+        pair.audit._note_shown(body.row_id, body.step)
     await pair.audit.label(body.row_id, body.choice, by=principal.name)
     item = await pair.audit.claim_next(principal.name, session)
     return DrawView(await pair.audit.size(), None, await _build_item_view(pair, item))

@@ -25,7 +25,7 @@ from agentraft_ray import (
 )
 from agentraft_ray.batch import AsyncBatch, BatchComparison
 from agentraft_ray.errors import NonRetryableError
-from agentraft_ray.evaluation import Audit, ComparisonAudit
+from agentraft_ray.evaluation import Audit, ComparisonAudit, ComparisonItem
 from agentraft_ray.verifier import RulesVerifier
 
 T = TypeVar("T")
@@ -317,7 +317,12 @@ class _World:
 
     async def _label_differences(self, audit: ComparisonAudit) -> None:
         await audit.draw(200 if self._history.kind == "clear gain" else 50)
-        for item in self._given(await audit.unlabelled(None)):
+        await self._choose(audit, self._given(await audit.unlabelled(None)))
+        if self._history.labelled == 1:  # Reviewed rows return with their results.
+            await self._choose(audit, await audit.unlabelled(None))
+
+    async def _choose(self, audit: ComparisonAudit, items: list[ComparisonItem]) -> None:
+        for item in items:
             match [output == _RIGHT for output in item.outputs]:
                 case [True, True]:
                     await audit.label(item.row_id, "both")

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from agentraft_ray import File, NonRetryableError, Step, StepContext, wrap
 from agentraft_ray.serve._auth import new_token
+from tests.batch.quality.test_compare_edits import Chain, sign_drafts
 from tests.serve.batches import plain, run_orders
 from tests.serve.served import BOSS, READER, TOKENS, served
 from tests.serve.versions import BROKEN, REPAIRED, right_intent, run_versions
@@ -73,6 +74,23 @@ async def test_labels_hide_the_origin_and_need_the_right_to_correct() -> None:
         assert (await client.post(f"{path}/draw/labels", json=label)).json()["next"]
         view = (await client.get(path, headers=bearer(READER))).json()
         assert (view["labels"], view["unlabelled"], view["draw_size"]) == (1, 4, 5)
+
+
+async def test_label_of_an_earlier_step_never_judges_the_results() -> None:
+    chain = Chain(1)
+    chain.text = "Please ask the {} team about this."
+    async with served(drives=False, tokens=TOKENS, token=BOSS) as server:
+        chain.store = server.services.client.store
+        await sign_drafts(chain, chain.version("a"), "week")
+        found = await chain.batch(chain.version("b", misroutes={0})).experiment()
+        client, path = server.client, f"/v1/batches/week/comparisons/{found.new.name}"
+        await client.post(f"{path}/draw")
+        label = {"row_id": "0", "choice": "both", "step": "sort"}
+        for _ in range(2):
+            view = (await client.post(f"{path}/draw/labels", json=label)).json()
+            assert view["next"]["step"] is None
+        await client.post(f"{path}/draw/labels", json=label | {"choice": "neither", "step": None})
+        assert (await client.get(path)).json()["unlabelled"] == 0
 
 
 async def test_row_with_a_document_is_labelled_although_one_side_has_failed(tmp_path: Path) -> None:

@@ -40,7 +40,7 @@ from agentraft_ray.batch._quality.comparison import (
 )
 from agentraft_ray.batch._quality.disk_list import DiskList
 from agentraft_ray.batch._quality.optimism import explain_optimism
-from agentraft_ray.batch._quality.pairs import CANCELLED, CHANGED, Pair, PairReader, Side
+from agentraft_ray.batch._quality.pairs import CANCELLED, CHANGED, Pair, PairReader, Side, is_graded
 from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig
@@ -59,7 +59,6 @@ __all__ = [
 
 _UNFINISHED = "that had not finished when they were collected"
 _UNAUDITED = "that differ, and have run after the audit was drawn"
-_GRADED = ("right", "wrong", "no_result")
 
 
 class DifferenceDraw(msgspec.Struct):
@@ -92,11 +91,6 @@ async def read_draw(reader: PairReader) -> DifferenceDraw | None:
     name = draw_field(reader)
     data = (await reader.new.read([name]))[1].get(name)
     return msgpack.decode(data, type=DifferenceDraw) if data else None
-
-
-def is_graded(grades: Sequence[Grade]) -> bool:
-    """Return True if each side of a row is known to be right, wrong or not shipped."""
-    return all(grade in _GRADED for grade in grades)
 
 
 async def read_output_shape(table: BatchTable) -> Shape:
@@ -201,7 +195,7 @@ class _Totals:
 
     def add(self, side: Side) -> None:
         own = side.final or side.own
-        self.statuses["shipped" if own.has_passed or side.is_wrong else own.status] += 1
+        self.statuses["shipped" if own.has_passed else own.status] += 1
         self.versions[side.entry.version] += 1
         self.cost = self.cost + side.entry.run_cost
 
@@ -273,6 +267,7 @@ class _Tally:
 
     async def _add_difference(self, pair: Pair, inputs: bytes | None) -> None:
         old, new = await self._reader.grade_pair(pair)
+        pair = await self._reader.find_deciding_outputs(pair)
         answer = pair.answer
         entry = pair.new.entry
         is_from_table = any(side.entry.has_table_answer for side in pair)

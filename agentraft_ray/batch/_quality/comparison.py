@@ -368,8 +368,8 @@ class BatchComparison:
         if self.edited:
             rows = format_count(self.edited, "row is", "rows are")
             yield (
-                f"{rows} compared at an earlier step, whose output a reviewer has changed. Errors "
-                "of later steps count only if they are known."
+                f"{rows} compared at an earlier step, whose output a reviewer has changed. Their "
+                "results count too, where they differ."
             )
         if self.reused_tools:
             names = ", ".join(self.reused_tools)

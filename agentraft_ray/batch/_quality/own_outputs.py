@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from agentraft_ray._batch_table.entry import Entry
 from agentraft_ray._batch_table.right_answers import PROTECTS_VALUE, OwnOutput, RightAnswer
@@ -92,6 +92,17 @@ async def _from_log(client: Client, run_id: str) -> OwnOutput:
     return OwnOutput(PROTECTS_VALUE if protects_value else "shipped", data)
 
 
+async def _read_result(client: Client, state: RunState, reader: _Reader) -> OwnOutput:
+    """Return the own output of the last step, whatever humans have made of the earlier steps."""
+    last = state.plan.size - 1
+    if last not in reader.outputs:
+        return await _without_output(client, state, is_decided=last in reader.decided)
+    if not reader.has_passed[last]:
+        return _IN_REVIEW
+    data = await payload_data(client.logs, state.run_id, reader.outputs[last], state.index)
+    return OwnOutput("shipped", data)
+
+
 async def _without_output(client: Client, state: RunState, *, is_decided: bool) -> OwnOutput:
     if state.finished is not None and state.finished.outcome == "succeeded" and not is_decided:
         return _UNKNOWN  # A fork has copied only the human's value.
@@ -147,6 +158,8 @@ class OwnSteps:
         changed: The position of the step that the reviewer has changed, or None.
         needs_human: Whether the run had already needed a human's judgment.
         questions: The questions of the run and of its descendants.
+        result: The own output of the last step, which may follow from a reviewer's value.
+        changed_steps: The positions of all steps before the last that a reviewer has changed.
     """
 
     client: Client
@@ -155,13 +168,22 @@ class OwnSteps:
     changed: int | None
     needs_human: bool
     questions: Questions
+    result: OwnOutput
+    changed_steps: set[int]
 
     @classmethod
     async def read(cls, client: Client, run_id: str) -> OwnSteps:
         """Read a run. Raises RunExpired and RunNotFound."""
         reader, state = await _read(client, run_id)
+        result = await _read_result(client, state, reader)
+        changed_steps = reader.changed_steps - {state.plan.size - 1}
         if reader.has_kept_edit and state.forked_from:
-            return await cls.read(client, state.forked_from[0])
+            origin = await cls.read(client, state.forked_from[0])
+            if result == _UNKNOWN and state.finished is not None:  # It has kept the result too.
+                result = origin.result
+            return replace(
+                origin, result=result, changed_steps=origin.changed_steps | changed_steps
+            )
         changed, outputs, needs_human = reader.first_change or (None, *reader.snapshot())
         needs_human |= changed is not None and changed not in outputs  # The step has failed.
         if changed is None:
@@ -172,7 +194,9 @@ class OwnSteps:
             child = await cls.read(client, record.name)
             needs_human |= changed is None and child.needs_human
             reader.questions.update(child.questions)
-        return cls(client, state, outputs, changed, needs_human, reader.questions)
+        return cls(
+            client, state, outputs, changed, needs_human, reader.questions, result, changed_steps
+        )
 
     async def output(self, step: int) -> bytes | None:
         """Return the encoded output of a step, or None if none has passed."""
@@ -203,6 +227,7 @@ class _Reader:
         has_copies: Whether an earlier decision has accepted an equal output.
         has_kept_edit: Whether a fork starts with a human's value, without the output before it.
         first_change: The first step that a human has changed, with the `snapshot` at that time.
+        changed_steps: The `decided` steps, and the steps to which a human has sent the run back.
     """
 
     def __init__(self) -> None:
@@ -218,6 +243,7 @@ class _Reader:
         self.has_copies = False
         self.has_kept_edit = False
         self.first_change: tuple[int, dict[int, Payload], bool] | None = None
+        self.changed_steps: set[int] = set()
 
     @property
     def is_disputed(self) -> bool:
@@ -231,6 +257,7 @@ class _Reader:
 
     def _note_change(self, step: int) -> None:
         self.first_change = self.first_change or (step, *self.snapshot())
+        self.changed_steps.add(step)
 
     def _decide(self, step: int) -> None:
         self._note_change(step)

@@ -36,7 +36,16 @@ from agentraft_ray.batch._rows.right_answers import digest_output, list_effects
 from agentraft_ray.client import Client
 from agentraft_ray.errors import FileUnavailable, RunExpired, RunNotFound
 
-__all__ = ["CANCELLED", "CHANGED", "NO_OUTCOME", "SAME_VERSION", "Pair", "PairReader", "Side"]
+__all__ = [
+    "CANCELLED",
+    "CHANGED",
+    "NO_OUTCOME",
+    "SAME_VERSION",
+    "Pair",
+    "PairReader",
+    "Side",
+    "is_graded",
+]
 
 CANCELLED = "that were cancelled"
 CHANGED = "whose input has changed"
@@ -48,7 +57,8 @@ _EDITED = "that a reviewer has changed at a step that cannot be compared"
 _ASKED = "whose result depends on a human's answer or refusal"
 _FAILED_OR_REVIEWED = "that fail in one version, and go to review in the other"
 _NO_RECEIPT = "that fail without the result of a changed effect"
-_UNTRIED = "that a reviewer has changed, and that went wrong without that change"
+_UNSEEN = "that a reviewer has changed, and that have no result of the new version to label"
+_GRADED = ("right", "wrong", "no_result")
 # This many rows are sorted together. A larger window needs more temporary space, but reads the
 # pages of batches with different orders less often.
 _WINDOW_ROWS = 256 * 1_024
@@ -63,8 +73,8 @@ class Side(NamedTuple):
         spec: The description of that earlier step.
         entered: The value that a reviewer has entered for that step.
         final: The own output of the last step, if it is known and is not the compared output.
-        is_wrong: Whether it has no compared output, because a reviewer has corrected an error of an
-            earlier step.
+        result: The same, but also after a reviewer's change of the compared output. It is None if
+            the later steps do not count.
     """
 
     entry: Entry
@@ -73,7 +83,7 @@ class Side(NamedTuple):
     spec: StepSpec | None = None
     entered: RightAnswer | None = None
     final: OwnOutput | None = None
-    is_wrong: bool = False
+    result: OwnOutput | None = None
 
     @property
     def effects(self) -> list[str]:
@@ -94,10 +104,21 @@ class Pair(NamedTuple):
 
     @property
     def differs(self) -> bool:
-        """True if the outputs or effects differ, or only one side has shipped."""
+        """True if the outputs, effects or results differ, or only one side has shipped."""
+        if (results := self.results) is not None and results.differs:
+            return True
         if self.old.own.data == self.new.own.data and not self.has_other_effects:
             return False
         return self.old.mark != self.new.mark
+
+    @property
+    def results(self) -> Pair | None:
+        """The row at its last step, or None unless both sides have a `result`."""
+        if self.old.result is None or self.new.result is None:
+            return None
+        return Pair(
+            _at_last_step(self.old, self.old.result), _at_last_step(self.new, self.new.result)
+        )
 
     @property
     def has_other_effects(self) -> bool:
@@ -109,10 +130,10 @@ class Pair(NamedTuple):
         labels = [side.entry.right_answer(side.step) for side in self]
         return _newest([*labels, self.old.entered, self.new.entered])
 
-    @property
-    def final_answer(self) -> RightAnswer | None:
-        """The right answer of the last step."""
-        return _newest([side.entry.right_answer() for side in self])
+
+def _at_last_step(side: Side, result: OwnOutput) -> Side:
+    # The stored grades of an edited row say only that it has no own output.
+    return Side(side.entry if side.final else replace(side.entry, grades=None), result)
 
 
 def _newest(answers: Iterable[RightAnswer | None]) -> RightAnswer | None:
@@ -307,7 +328,8 @@ class PairReader:
     async def _rewind_to_first_edit(self, pair: Pair) -> Pair | str:
         """Return a row at the first step that a reviewer has changed, or the reason to skip it.
 
-        The later steps of such a row show the reviewer's work, and not the pipeline's.
+        The result of such a row includes the reviewer's work, so it cannot make a side right. It
+        can only show that a later step has erred.
         """
         may_be_edited = any(map(_may_be_edited, pair))
         # An entry does not show the answers in child runs, which an experiment lacks.
@@ -339,55 +361,23 @@ class PairReader:
         new = await _read_side_at(step, pair.new, runs[1])
         if old is None or new is None or not _have_same_type(old, new):
             return _EDITED
-        if not Pair(old, new).differs:
-            return _UNTRIED if await self._has_unexplained_error(Pair(old, new)) else Pair(old, new)
-        at_step = Pair(_without_unshipped_output(old), _without_unshipped_output(new))
-        if await self._has_unseen_result(at_step, old, new):
-            return Pair(pair.old._replace(is_wrong=True), pair.new)
-        if await self._has_unseen_result(at_step, new, old):
-            return Pair(pair.old, pair.new._replace(is_wrong=True))
-        return at_step
+        without_results = Pair(old._replace(result=None), new._replace(result=None))
+        if not without_results.differs and await self._is_corrected(without_results):
+            return without_results  # Both sides have made the same error.
+        edited = {runs[1].state.plan.name(index) for index in runs[1].changed_steps}
+        if edited - {step} or (new.result is not None and new.result.status == "unknown"):
+            return _UNSEEN
+        return Pair(_without_unshipped_output(old), _without_unshipped_output(new))
 
-    async def _has_unexplained_error(self, pair: Pair) -> bool:
-        """Return True if a later step went wrong after an equal output that may have been right.
+    async def _is_corrected(self, pair: Pair) -> bool:
+        """Return True if a reviewer has found an output wrong, and may not just have reworded it.
 
-        A reviewer may have reworded a text, or corrected it. The error is then either the later
-        step's own, or the one that the reviewer has prevented.
+        Labels do not count here, because they must not change which rows can be drawn.
         """
-        entry = pair.new.entry
-        is_rejected = all(side.entered is None for side in pair)
-        equal = await self._grade(self.get_grader(pair), pair.old, entry, pair.answer)
-        if is_rejected or equal == "wrong":
-            return False
-        for side in pair:
-            if side.final is not None:
-                last = Side(side.entry, side.final)
-                grade = await self._grade(self.grader, last, entry, pair.final_answer)
-                if grade in ("wrong", "no_result"):
-                    return True
-        return False
-
-    async def _has_unseen_result(self, pair: Pair, edited: Side, other: Side) -> bool:
-        """Return True if a side has avoided the other's error, but has then reached another result.
-
-        A later step may have failed in place of the edited one, so the result needs a label.
-        """
-        if edited.entered is None or other.final is None or other.final.data is None:
-            return False
-        result = edited.entry.result
-        own_mark = Side(other.entry, other.final).mark
-        if (
-            result
-            and result.output
-            and digest_output(result.output, list_effects(edited.entry)) == own_mark
-        ):
-            return False
-        grader = self.get_grader(pair)
-        grades = [
-            await self._grade(grader, side, pair.new.entry, edited.entered)
-            for side in (edited, other)
-        ]
-        return grades == ["wrong", "right"]
+        if (entered := _newest(side.entered for side in pair)) is None:
+            return True
+        grade = await self._grade(self.get_grader(pair), pair.old, pair.new.entry, entered)
+        return grade in ("wrong", "no_result")
 
     def _reason_to_skip(self, old: Entry, new: Entry) -> str:
         if "cancelled" in (old.status, new.status):
@@ -434,6 +424,30 @@ class PairReader:
 
     async def grade_pair(self, pair: Pair) -> tuple[Grade, Grade]:
         """Return the grades of the old and the new side of a row that differs."""
+        grades = await self._grade_outputs(pair)
+        if (results := pair.results) is None:
+            return grades
+        later = list(await self._grade_outputs(results))
+        marks = (results.answer or RightAnswer()).marks
+        for at, side in enumerate(pair):
+            # A result with a reviewer's wording may be right, although it is unlike the answer.
+            is_reworded = side.final is None and results.differs
+            if is_reworded and later[at] == "wrong" and results[at].mark not in marks:
+                later[at] = "unmeasured"
+        old, new = (
+            _with_result(grades[at], later[at], side.own, is_shared=not results.differs)
+            for at, side in enumerate(results)
+        )
+        return old, new
+
+    async def find_deciding_outputs(self, pair: Pair) -> Pair:
+        """Return a row's results if its grades now depend on them, and otherwise the row itself."""
+        if (results := pair.results) is None or not results.differs:
+            return pair
+        grades = await self._grade_outputs(pair)
+        return results if is_graded(grades) and "right" in grades else pair
+
+    async def _grade_outputs(self, pair: Pair) -> tuple[Grade, Grade]:
         answer = pair.answer or RightAnswer()
         old = await self._grade_side(pair.old, pair)
         try:
@@ -450,13 +464,6 @@ class PairReader:
         return old, new
 
     async def _grade_side(self, side: Side, pair: Pair) -> Grade:
-        """Return a side's grade. A result that is known to be wrong overrides an earlier step."""
-        if side.is_wrong:
-            return "wrong"
-        if side.final is not None:
-            last = Side(side.entry, side.final)
-            if await self._grade(self.grader, last, pair.new.entry, pair.final_answer) == "wrong":
-                return "wrong"
         return await self._grade(self.get_grader(pair), side, pair.new.entry, pair.answer)
 
     async def _grade(
@@ -475,6 +482,21 @@ class PairReader:
             )
         except UNGRADABLE:
             return "unmeasured"
+
+
+def is_graded(grades: Sequence[Grade]) -> bool:
+    """Return True if each side of a row is known to be right, wrong or not shipped."""
+    return all(grade in _GRADED for grade in grades)
+
+
+def _with_result(grade: Grade, later: Grade, result: OwnOutput, *, is_shared: bool) -> Grade:
+    """Return a side's grade, given the grades of an earlier step's output and of its result."""
+    if later == "wrong" and grade != "no_result":
+        return "wrong"
+    if grade != "right" or result.status == "unknown":
+        return grade
+    # A result that the reviewed row has too needs no label.
+    return "right" if is_shared and result.has_passed else later
 
 
 def _depends_on_answer(old: Questions, new: Questions) -> bool:
@@ -522,6 +544,7 @@ async def _read_side_at(step: str, side: Side, run: OwnSteps) -> Side | None:
         spec=spec,
         entered=await run.read_entered_value(index),
         final=final,
+        result=final or run.result,
     )
 
 

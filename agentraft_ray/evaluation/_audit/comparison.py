@@ -82,6 +82,9 @@ class ComparisonAudit:
     returns, and `comparison` for the verdict. It is "undecided" until all have a label. The
     labels become right answers in both batches, and change a row like the labels of an `Audit`.
 
+    A row whose earlier step a reviewer has changed may be returned twice: with that step's outputs,
+    and after their label with its results. So call `unlabelled` until it returns nothing.
+
     A draw belongs to the two batches' present versions. Methods raise `BatchNotFound` if a batch
     does not exist, and `InvalidConfig` if they need a draw that has not been made.
 
@@ -97,6 +100,7 @@ class ComparisonAudit:
         self._client = client if isinstance(client, Client) else client.client
         self._old = old
         self._new = new
+        self._shown_steps: dict[str, str | None] = {}  # The latest `ComparisonItem.step` by row.
 
     async def comparison(self) -> BatchComparison:
         """Return the comparison with the labels so far. See `Batch.compare`."""
@@ -183,7 +187,13 @@ class ComparisonAudit:
             row_id: The `ComparisonItem.row_id` of the row.
         """
         reader, draw = await self._read()
-        return await self._item(reader, draw, await self._drawn_pair(reader, draw, row_id))
+        pair = await self._drawn_pair(reader, draw, row_id)
+        answer = pair.answer
+        has_label = answer is not None and answer.draw == draw_field(reader)
+        # While the results wait for their label, the label to revise is that of the earlier step.
+        if not has_label or is_graded(await reader.grade_pair(pair)):
+            pair = await reader.find_deciding_outputs(pair)
+        return await self._item(reader, draw, pair)
 
     async def claim_next(self, by: str, session: str = "") -> ComparisonItem | None:
         """Return the next row to label that no other auditor holds. See `Audit.claim_next`."""
@@ -198,6 +208,8 @@ class ComparisonAudit:
         self, row_id: str, choice: Choice | None = None, *, value: Any = ..., by: str = ""
     ) -> None:
         """Durably record which outputs of a drawn row are right. A later label replaces it.
+
+        The label is about the outputs that this object has last returned for the row.
 
         Args:
             row_id: The `ComparisonItem.row_id` of the row.
@@ -218,7 +230,7 @@ class ComparisonAudit:
                 "correct output as value=."
             )
         reader, draw = await self._read()
-        pair = await self._drawn_pair(reader, draw, row_id)
+        pair = await self._shown_pair(reader, await self._drawn_pair(reader, draw, row_id), row_id)
         if choice is None:
             right, marks = await _judged_by_value(reader, pair, value)
         else:
@@ -241,6 +253,16 @@ class ComparisonAudit:
             await self._store(reader.new, reader.new_head, new, label, author)
         finally:
             await claim_item(logs, item, holder, release=True)
+
+    def _note_shown(self, row_id: str, step: str | None) -> None:
+        """Note the `ComparisonItem.step` that the auditor has seen, perhaps in another process."""
+        self._shown_steps[row_id] = step
+
+    async def _shown_pair(self, reader: PairReader, pair: Pair, row_id: str) -> Pair:
+        """Return the outputs that a label is about: those of an earlier step, or the results."""
+        if row_id not in self._shown_steps:
+            self._note_shown(row_id, (await reader.find_deciding_outputs(pair)).old.step or None)
+        return pair if self._shown_steps[row_id] else pair.results or pair
 
     async def _store(
         self, table: BatchTable, head: Head, side: Side, label: RightAnswer, by: str
@@ -308,6 +330,7 @@ class ComparisonAudit:
 
     async def _item(self, reader: PairReader, draw: DifferenceDraw, pair: Pair) -> ComparisonItem:
         first, second = _shuffle_sides(draw, pair)
+        self._note_shown(pair.old.entry.id or "", first.step or None)
         inputs, given = await AuditReader(self._client, reader.old).read_task(pair.old.entry)
         return ComparisonItem(
             row_id=pair.old.entry.id or "",
@@ -335,7 +358,7 @@ async def _pairs(reader: PairReader, rows: list[tuple[int, int]]) -> AsyncIterat
 async def _unlabelled_pairs(reader: PairReader, draw: DifferenceDraw) -> AsyncIterator[Pair]:
     async for pair in _pairs(reader, draw.rows):
         if not is_graded(await reader.grade_pair(pair)):
-            yield pair
+            yield await reader.find_deciding_outputs(pair)
 
 
 def _shuffle_sides(draw: DifferenceDraw, pair: Pair) -> tuple[Side, Side]:

@@ -28,16 +28,18 @@ class LabelsPage extends LabellingPage {
 
   // Only the first view counts the rows that are left.
   async send(target, body) {
-    const unlabelled = this.view.unlabelled - (this.revised ? 0 : 1);
+    const isNew = !this.revised;
+    const unlabelled = this.view.unlabelled - Number(isNew);
     await super.send(target, body);
-    this.view.unlabelled = unlabelled;
+    // After the label of an earlier step, the same row may return with its results.
+    this.view.unlabelled = unlabelled + Number(isNew && this.view.next?.row_id === body.row_id);
   }
 
   buildCard({ row_id, form: shown, given, outputs, step }) {
     const { obstacle, size, unlabelled } = this.view;
     const form = new Form(shown);
     const button = (key, choice, content, attributes) => keyButton(key, content,
-      () => this.work(() => this.save({ row_id, choice }, CHOICES[choice])), { "data-label": choice, ...attributes });
+      () => this.work(() => this.save({ row_id, choice, step }, CHOICES[choice])), { "data-label": choice, ...attributes });
     const output = ({ value, effects }, at) => button(String(at + 1), ["first", "second"][at],
       h("span", {},
         value ? form.show(value) : h("span", { class: "dim" }, "This version has shipped no output."),

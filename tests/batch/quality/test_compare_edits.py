@@ -81,9 +81,8 @@ async def test_error_that_has_moved_to_a_later_step_is_no_gain(is_swapped: bool)
     names = ("moved", "week") if is_swapped else ("week", "moved")
     await (audit := ComparisonAudit(new, *names)).draw()
     items = await audit.unlabelled(None)
-    assert [{*item.outputs} for item in items] == [{None, "nowhere"}] * 12
-    for item in items:
-        await audit.label(item.row_id, "neither")
+    assert [{*item.outputs} - {team(item.row_id)} for item in items] == [{"nowhere"}] * 12
+    await label_truthfully(audit)
     found = await audit.comparison()
     assert (found.verdict, found.repaired, found.broken) == ("undecided", (), ())
     assert (found.old.shipped, found.new.shipped, found.wrong_change.value) == (20, 20, 0)
@@ -119,10 +118,13 @@ async def test_free_text_needs_a_label_which_changes_no_result(has_pipeline: boo
     await audit.label(first.row_id, value=chain.right(first.row_id))
     for item in others:
         await audit.label(item.row_id, "first" if item.outputs[0].startswith("The") else "second")
+    assert [(row.output, row.cause, row.answer) for row in await batch.rows()] == results
+    assert [item.step for item in await audit.unlabelled(None)] == [None] * 8
+    await label_truthfully(audit)
     found = await audit.comparison()
     assert (found.verdict, found.labels, len(found.repaired)) == ("better", 8, 8)
     await batch.run()
-    assert [(row.output, row.cause, row.answer) for row in await batch.rows()] == results
+    assert [(row.output, row.cause) for row in await batch.rows()] == [it[:2] for it in results]
 
     again = await chain.batch(chain.version("c")).experiment()
     await (audit := ComparisonAudit(new, "week", again.new.name)).draw()
@@ -235,9 +237,74 @@ async def test_later_error_after_a_reworded_text_is_no_tie(fault: str) -> None:
         value = f"{chain.right(row.id)} Regards, Ann" if int(row.id) < 4 else ...
         await coordinator.accept(row.run_id, "sort", value, by="ann")
     await batch.run()
-    found = await chain.batch(chain.version("b", **{fault: range(3)})).experiment()
-    assert (found.rows, found.differing, found.unknown) == (5, 0, 3)
+    found = await chain.batch(new := chain.version("b", **{fault: range(3)})).experiment()
+    assert (found.rows, found.differing, found.unknown) == (8, 4, 0)
     assert found.right_change.low < -3 / 8
+    # The signed results are unlike the known answers, which does not make them wrong.
+    await (audit := ComparisonAudit(new, "week", found.new.name)).draw()
+    await label_truthfully(audit)
+    found = await audit.comparison()
+    assert (sorted(found.broken), found.repaired) == (["0", "1", "2"], ())
+
+
+async def sign_drafts(chain: Chain, coordinator: Coordinator, name: str) -> AsyncBatch:
+    batch = await chain.run(coordinator, name)
+    for row in await batch.rows():
+        await coordinator.accept(row.run_id, "sort", f"{chain.right(row.id)} Ann", by="ann")
+    await batch.run()
+    return batch
+
+
+async def label_truthfully(audit: ComparisonAudit) -> None:
+    choices = {(True, True): "both", (True, False): "first", (False, True): "second"}
+    while items := await audit.unlabelled(None):
+        assert not (await audit.comparison()).excludes_loss(100)
+        for item in items:
+            is_right = tuple(team(item.row_id) in (output or "") for output in item.outputs)
+            await audit.label(item.row_id, choices.get(is_right, "neither"))
+
+
+@pytest.mark.parametrize("new_side", ["reworded", "equal", "reviewed"])
+@pytest.mark.parametrize(
+    ("old_broken", "new_broken", "verdict"),
+    [(0, 8, "worse"), (0, 0, "undecided"), (8, 0, "better"), (4, 4, "undecided")],
+)
+async def test_results_of_reviewed_rows_decide_once_they_have_labels(
+    new_side: str, old_broken: int, new_broken: int, verdict: str
+) -> None:
+    chain = Chain(8)
+    chain.text = "Please ask the {} team about this."
+    await sign_drafts(chain, chain.version("a", misroutes=range(old_broken)), "week")
+    if new_side != "equal":
+        chain.text = "The {} team can help you with this."
+    new = chain.version("b", misroutes=range(new_broken))
+    if new_side == "reviewed":
+        await sign_drafts(chain, new, name := "other")
+    else:
+        name = (await chain.batch(new).experiment()).new.name
+    await (audit := ComparisonAudit(new, "week", name)).draw()
+    await label_truthfully(audit)
+    found = await audit.comparison()
+    change = (old_broken - new_broken) / 8
+    assert (found.verdict, found.right_change.value, found.unknown) == (verdict, change, 0)
+    assert found.excludes_loss(60) == (verdict != "worse")
+
+
+async def test_revised_label_applies_to_the_outputs_that_were_shown() -> None:
+    chain = Chain(1)
+    chain.text = "Please ask the {} team about this."
+    await sign_drafts(chain, chain.version("a"), "week")
+    name = (await chain.batch(new := chain.version("b", misroutes={0})).experiment()).new.name
+    await (audit := ComparisonAudit(new, "week", name)).draw()
+    for choice in ("both", "neither", "both"):
+        await audit.label("0", choice)
+    assert (await audit.item("0")).step == "sort"
+    [item] = await audit.unlabelled(None)
+    assert (item.step, "nowhere" in item.outputs) == (None, True)
+    await audit.label("0", "first" if item.outputs[1] == "nowhere" else "second")
+    assert (await audit.item("0")).outputs == item.outputs
+    [row] = (await audit.comparison()).differences()
+    assert (row["change"], row["new_output"]) == ("broken", "nowhere")
 
 
 async def test_edited_results_keep_the_verdict_of_a_table() -> None:
