@@ -11,6 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 from agentraft_ray._folders.entries import TreeEntry
+from agentraft_ray._folders.line_ends import LineEnds
 from agentraft_ray._folders.rules import Rules
 
 # Small files compress better together, and reading one file expands only its chunk.
@@ -29,13 +30,18 @@ class _Place(NamedTuple):
 class _Stored(msgspec.Struct, array_like=True):
     """The stored form. `listing` is the compressed rules, paths and places.
 
-    `umasks` is the compressed `Archive.umasks`, or b"" if there are none.
+    `umasks` and `converted` are the compressed attributes of `Archive`, or b"" if they are empty.
     """
 
     digest: bytes
     listing: bytes
     chunks: list[bytes]
     umasks: bytes = b""
+    converted: bytes = b""
+
+
+def _pack(value: object) -> bytes:
+    return zstd.compress(msgspec.msgpack.encode(value)) if value else b""
 
 
 class Archive(Mapping[str, TreeEntry]):
@@ -58,12 +64,17 @@ class Archive(Mapping[str, TreeEntry]):
 
     @classmethod
     def create(
-        cls, entries: Iterable[tuple[str, TreeEntry]], rules: Rules, umasks: Mapping[str, int]
+        cls,
+        entries: Iterable[tuple[str, TreeEntry]],
+        rules: Rules,
+        umasks: Mapping[str, int],
+        line_ends: LineEnds | None,
     ) -> Archive:
         """Compress entries, which must be sorted by path."""
         digest = hashlib.sha256()
         paths = []
         places = []
+        converted = []
         chunks: list[bytes] = []
         pending = bytearray()
         for path, entry in entries:
@@ -71,6 +82,8 @@ class Archive(Mapping[str, TreeEntry]):
             places.append(_Place(entry.mode, len(chunks), len(pending), len(entry.data)))
             digest.update(b"%s\0%s %d\0" % (paths[-1], entry.mode.encode(), len(entry.data)))
             digest.update(entry.data)
+            if line_ends is not None and line_ends.is_converted(path, entry.data):
+                converted.append(paths[-1])
             pending += entry.data
             if len(pending) >= _CHUNK_BYTES:
                 chunks.append(zstd.compress(pending))
@@ -78,8 +91,7 @@ class Archive(Mapping[str, TreeEntry]):
         chunks.append(zstd.compress(pending))
         listing = zstd.compress(msgspec.msgpack.encode([rules, paths, places]))
         private = {os.fsencode(path): umask for path, umask in sorted(umasks.items())}
-        packed = zstd.compress(msgspec.msgpack.encode(private)) if private else b""
-        return cls(_Stored(digest.digest(), listing, chunks, packed))
+        return cls(_Stored(digest.digest(), listing, chunks, _pack(private), _pack(converted)))
 
     @property
     def umasks(self) -> dict[str, int]:
@@ -94,6 +106,14 @@ class Archive(Mapping[str, TreeEntry]):
         )
         return {os.fsdecode(path): umask for path, umask in private.items()}
 
+    @property
+    def converted(self) -> set[str]:
+        """The files whose CRLF line ends Git reads as LF. They do not count in `digest`."""
+        if not self._stored.converted:
+            return set()
+        paths = msgspec.msgpack.decode(zstd.decompress(self._stored.converted), type=list[bytes])
+        return set(map(os.fsdecode, paths))
+
     @classmethod
     def decode(cls, data: bytes) -> Archive:
         """Return the archive for a result of `encode`."""
@@ -101,9 +121,11 @@ class Archive(Mapping[str, TreeEntry]):
 
     def encode(self) -> bytes:
         """Return the stored form."""
-        fields = msgspec.structs.astuple(self._stored)
-        # Without private paths, these bytes and the files named after them equal those of 0.9.
-        return msgspec.msgpack.encode(fields if self._stored.umasks else fields[:-1])
+        fields = list(msgspec.structs.astuple(self._stored))
+        # Without the optional fields, these bytes and the files named after them equal 0.9's.
+        while fields[-1] == b"":
+            fields.pop()
+        return msgspec.msgpack.encode(fields)
 
     def __getitem__(self, path: str) -> TreeEntry:
         mode, chunk, start, size_bytes = self.places[path]

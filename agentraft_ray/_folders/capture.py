@@ -21,6 +21,7 @@ from agentraft_ray._folders.entries import (
     parents,
     read_entry,
 )
+from agentraft_ray._folders.line_ends import LineEnds
 from agentraft_ray._folders.repository import Repository, read_gitignore
 from agentraft_ray._folders.rules import Rules, in_any_case, parse_patterns
 from agentraft_ray.errors import InvalidFile
@@ -34,8 +35,11 @@ def capture(root: Path, ignore: Sequence[str], max_files: int, max_bytes: int) -
     """
     rules = Rules(parse_patterns(os.fsencode("\n".join(ignore))), max_files, max_bytes)
     try:
-        paths = _Listing(root, rules).list_paths()
-        return Archive.create(_read_entries(root, paths), rules, _read_umasks(root, paths))
+        repository = Repository.around(root)
+        paths = _Listing(root, rules, repository).list_paths()
+        line_ends = None if repository is None else LineEnds(root, repository)
+        umasks = _read_umasks(root, paths)
+        return Archive.create(_read_entries(root, paths), rules, umasks, line_ends)
     except OSError as error:
         path = os.path.relpath(error.filename or root, root)
         raise InvalidFile(
@@ -69,7 +73,7 @@ def _read_umasks(root: Path, paths: list[str]) -> dict[str, int]:
 class _Listing:
     """A walk through a directory, which adds the patterns that it finds to `rules`."""
 
-    def __init__(self, root: Path, rules: Rules) -> None:
+    def __init__(self, root: Path, rules: Rules, repository: Repository | None) -> None:
         self._root = str(root)
         self._rules = rules
         self._tracked: set[str] = set()  # The paths in an index, and their parents.
@@ -77,7 +81,7 @@ class _Listing:
         self._directories: set[str] = set()
         self._size_bytes = 0
         self._ignores_case = {b"": False}  # The setting of each repository, by its directory.
-        if (repository := Repository.around(root)) is not None:
+        if repository is not None:
             self._join(repository)
 
     def list_paths(self) -> list[str]:

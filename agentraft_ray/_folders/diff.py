@@ -21,11 +21,17 @@ _MAX_COMPARED_LINES = 10_000  # difflib is quadratic, so a longer part is replac
 
 
 def diff_lines(
-    path: str, old: TreeEntry | None, new: TreeEntry | None, *, is_patch: bool = False
+    path: str,
+    old: TreeEntry | None,
+    new: TreeEntry | None,
+    *,
+    is_patch: bool = False,
+    is_converted: bool = False,
 ) -> Iterator[str]:
     """Yield the diff of one path. A line that starts with "#" stands for a directory.
 
     Unless the diff `is_patch`, such a line also stands for a file that is not UTF-8 text.
+    `is_converted` tells that Git reads the CRLF line ends of the old file as LF.
     """
     if TreeEntry(DIRECTORY) in (old, new):
         verb = "new" if new == TreeEntry(DIRECTORY) else "deleted"
@@ -33,10 +39,10 @@ def diff_lines(
     old = old if is_file(old) else None
     new = new if is_file(new) else None
     if old and new and (old.mode == LINK) != (new.mode == LINK):
-        yield from _diff_file(path, old, None, is_patch=is_patch)
-        yield from _diff_file(path, None, new, is_patch=is_patch)
+        yield from diff_lines(path, old, None, is_patch=is_patch, is_converted=is_converted)
+        yield from diff_lines(path, None, new, is_patch=is_patch)
     elif old or new:
-        yield from _diff_file(path, old, new, is_patch=is_patch)
+        yield from _diff_file(path, old, new, is_patch=is_patch, is_converted=is_converted)
 
 
 def note_line(path: str, note: str) -> str:
@@ -52,7 +58,7 @@ def describe_entry(entry: TreeEntry | None) -> str:
 
 
 def _diff_file(
-    path: str, old: TreeEntry | None, new: TreeEntry | None, *, is_patch: bool
+    path: str, old: TreeEntry | None, new: TreeEntry | None, *, is_patch: bool, is_converted: bool
 ) -> Iterator[str]:
     before = as_text(old.data) if old else ""
     after = as_text(new.data) if new else ""
@@ -69,6 +75,8 @@ def _diff_file(
     elif new and not old:
         yield f"new file mode {new.mode}\n"
     if before is None or after is None:
+        if old and is_converted:  # Git compares the id of the file after that conversion.
+            old = TreeEntry(old.mode, old.data.replace(b"\r\n", b"\n"))
         yield from _binary_patch(old, new)
     elif before != after:
         end = "\t\n" if " " in path else "\n"  # The tab marks the end of the name.

@@ -12,6 +12,7 @@ import os
 import re
 import struct
 from collections.abc import Callable
+from functools import cached_property
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
@@ -30,7 +31,7 @@ class Repository:
         self.top = top
         self._git_dir = git_dir
         # A worktree shares everything except its index.
-        shared = _read(git_dir / "commondir").strip()
+        shared = read_regular_file(git_dir / "commondir").strip()
         self._common_dir = git_dir / os.fsdecode(shared)
         self._config = self._read_config()
 
@@ -38,7 +39,7 @@ class Repository:
     def at(cls, top: Path) -> Repository | None:
         """Return the repository that starts in a directory, or None."""
         git_dir = top / ".git"
-        pointer = _read(git_dir)
+        pointer = read_regular_file(git_dir)
         if pointer.startswith(b"gitdir:"):
             git_dir = top / os.fsdecode(pointer.removeprefix(b"gitdir:").strip())
         return cls(top, git_dir) if os.path.isfile(git_dir / "HEAD") else None
@@ -55,13 +56,31 @@ class Repository:
             return bool(self._config.get_boolean((b"core",), b"ignorecase", False))
         return False
 
+    @property
+    def has_autocrlf(self) -> bool:
+        """True if `core.autocrlf` converts the line ends of text files without attributes."""
+        try:
+            return bool(self._config.get_boolean((b"core",), b"autocrlf", False))
+        except ValueError:
+            return self._config.get((b"core",), b"autocrlf").lower() == b"input"
+
+    @cached_property
+    def attribute_files(self) -> tuple[Path, Path]:
+        """The user's global file of attributes, and info/attributes."""
+        from dulwich.config import get_xdg_config_home_path  # noqa: PLC0415
+
+        name = get_xdg_config_home_path("git", "attributes")
+        with contextlib.suppress(KeyError):
+            name = os.fsdecode(self._config.get((b"core",), b"attributesfile"))
+        return self.top / os.path.expanduser(name), self._common_dir / "info/attributes"
+
     def read_excludes(self) -> list[bytes]:
         """Return the patterns of the user's global file, followed by those of info/exclude."""
         from dulwich.ignore import default_user_ignore_filter_path  # noqa: PLC0415
 
         global_file = self.top / os.path.expanduser(default_user_ignore_filter_path(self._config))
         files = [global_file, self._common_dir / "info/exclude"]
-        return [pattern for file in files for pattern in parse_patterns(_read(file))]
+        return [pattern for file in files for pattern in parse_patterns(read_regular_file(file))]
 
     def read_tracked(self) -> list[str]:
         """Return the paths in the index, relative to `top`."""
@@ -81,7 +100,7 @@ class Repository:
             # With core.splitIndex, this extension names a shared index, and its deleted entries.
             if any(shared_id := link[: hashes.oid_length]):
                 index = self._git_dir / f"sharedindex.{shared_id.hex()}"
-                shared = list(read_index(io.BytesIO(_read(index)), hashes))
+                shared = list(read_index(io.BytesIO(read_regular_file(index)), hashes))
                 deleted = EWAHBitmap(link[hashes.oid_length :], len(shared)).bits
                 names += [entry.name for at, entry in enumerate(shared) if at not in deleted]
         except FileNotFoundError:
@@ -110,7 +129,7 @@ class Repository:
         self, config_file: Path, earlier: list[ConfigFile]
     ) -> dict[str, Callable[[str], bool]]:
         """Return the conditions of `includeIf`, as git-config(1) defines them."""
-        head = os.fsdecode(_read(self._git_dir / "HEAD")).strip()
+        head = os.fsdecode(read_regular_file(self._git_dir / "HEAD")).strip()
         branches = re.findall("^ref: refs/heads/(.*)", head)
         urls = [
             os.fsdecode(url)
@@ -156,9 +175,9 @@ def _read_extension(index: IO[bytes], signature: bytes) -> bytes:
 def read_gitignore(directory: str | Path) -> list[bytes]:
     """Return the patterns of a directory's .gitignore. Like Git, this follows no link."""
     file = Path(directory, ".gitignore")
-    return [] if os.path.islink(file) else parse_patterns(_read(file))
+    return [] if os.path.islink(file) else parse_patterns(read_regular_file(file))
 
 
-def _read(file: Path) -> bytes:
+def read_regular_file(file: Path) -> bytes:
     """Return the content of a regular file, or b"" for anything else, such as a pipe."""
     return file.read_bytes() if os.path.isfile(file) else b""

@@ -405,9 +405,13 @@ def show_changes(folder: Folder) -> str:
 def _patch(folder: Folder) -> Iterator[str]:
     base = folder._base.open() if folder._changes and folder._base.is_readable else None
     prefix = "" if base is None else os.fsdecode(base.rules.prefix)
+    converted = set() if base is None else base.converted
     for path, change in folder._changes.items():
         if base is not None:
-            yield from diff_lines(prefix + path, base.get(path), change.new, is_patch=True)
+            old = base.get(path)
+            yield from diff_lines(
+                prefix + path, old, change.new, is_patch=True, is_converted=path in converted
+            )
         elif change.old_digest:
             yield unappliable_lines(path)
         else:
