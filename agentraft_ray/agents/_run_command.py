@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import cast
 
+from agentraft_ray._core.worker.running_step import RunningStep
 from agentraft_ray._core.worker.step_journal import journal_of
 from agentraft_ray._folders.running.access import Access, Words, checked_command
 from agentraft_ray._folders.running.commands import (
@@ -44,7 +46,8 @@ def run_command(
         env: The names of further variables that the command inherits.
         read: Further paths that it can read. A relative path lies in the captured directory.
         write: Further paths that it can change. These changes are not rolled back.
-        network: Whether it can use this machine's network, including its local servers.
+        network: Whether it can use this machine's network, including its local servers. The
+            step's cost is then unknown, unless you report it with `ctx.spend`.
         sandbox: False runs it with all rights of this process, which should be confined already.
 
     Returns:
@@ -58,7 +61,8 @@ def run_command(
     access = Access.checked(env=env, read=read, write=write, network=network, sandbox=sandbox)
     check_timeout(timeout_s)
     copy = running_copy("run_command()")
-    execution = journal_of(cast("StepContext", running_step.get())).execution
+    ctx = cast("StepContext", running_step.get())
+    execution = journal_of(ctx).execution
     for problem in find_access_problems(words, access, copy.original):
         # A framework would show the error to its model, which cannot repair it.
         execution.reject(NonRetryableError(problem))
@@ -66,4 +70,8 @@ def run_command(
         if current_agent.get() is None:
             raise NonRetryableError(problem)
         return CommandResult(NOT_FOUND, f"{words[0]}: command not found")
-    return run_in(copy, words, access, timeout_s=timeout_s, is_over=copy.is_over)
+    # Without the sandbox, any command has the network. That of an agent's tool is rarely an agent.
+    may_call_model = network or (not sandbox and current_agent.get() is None)
+    assert isinstance(ctx.host, RunningStep)
+    with ctx.host.unobserved_command() if may_call_model else nullcontext():
+        return run_in(copy, words, access, timeout_s=timeout_s, is_over=copy.is_over)

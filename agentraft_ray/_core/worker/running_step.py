@@ -346,6 +346,11 @@ class RunningStep:
         if not self._is_closed and (meter := self._open_meter()) is not None:
             meter.note_unmetered(body)
 
+    def unobserved_command(self) -> contextlib.AbstractContextManager[None]:
+        """Enclose a command whose model calls nobody can observe. See `StepMeter`."""
+        meter = self._open_meter()
+        return contextlib.nullcontext() if meter is None else meter.unobserved_command()
+
     def note_raised(self, error: Exception) -> None:
         """Note an error of the hook. This implements `CallMeter`."""
         if not self._is_closed and (meter := self._open_meter()) is not None:
@@ -619,6 +624,8 @@ class RunningStep:
 
     def bill(self) -> Cost:
         """Return the attempt's cost since the previous call of this method."""
+        if (meter := self._meter) is not None:
+            meter.charge_commands()  # A replay of the recorded call would not run the command.
         used = self._ctx.cost
         seconds = time.perf_counter() - self._began if self._began else 0.0
         try:

@@ -6,8 +6,8 @@ import asyncio
 import contextvars
 import threading
 from collections import Counter, deque
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 
 from agentraft_ray._core.protocol.data.messages import Quote
@@ -76,6 +76,8 @@ class StepMeter:
         self._raised = deque[tuple[object, Exception]](maxlen=_MAX_RAISED)
         self._unreported = Unreported()
         self._unmetered = Counter[str]()  # The estimated tokens by model.
+        self._running_commands = 0
+        self._has_unreported_command = False
         self._lock = threading.RLock()  # The garbage collector may close a stream.
 
     async def admit(self, exchange: Exchange) -> _Permit:
@@ -101,6 +103,31 @@ class StepMeter:
         """Note a call through an unknown API, whose cost is unknown unless step code reports it."""
         with self._lock:
             self._unmetered[body["model"]] += estimate_tokens(body)
+
+    @contextmanager
+    def unobserved_command(self) -> Iterator[None]:
+        """Enclose a command that may call a model, whose cost only step code can report."""
+        with self._lock:
+            self._running_commands += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._running_commands -= 1
+                self._has_unreported_command = True
+
+    def charge_commands(self, *, is_closing: bool = False) -> None:
+        """Make the step's cost unknown if a command has ended without a report."""
+        with self._lock:
+            is_unknown = self._has_unreported_command or (is_closing and self._running_commands)
+            self._has_unreported_command = False
+        if is_unknown:
+            warn_once(
+                "A command of step %r can reach the network, so the run's cost is unknown. Report "
+                "it after the command with ctx.spend(tokens=, usd=), or ctx.spend(usd=0).",
+                self.ctx.step_name,
+            )
+            self.ctx.add_cost(Cost(0, None), is_extra=True)
 
     def note_raised(self, error: Exception) -> None:
         """Remember an error that the hook raises in the calling task or thread."""
@@ -143,6 +170,7 @@ class StepMeter:
             metered = self._unreported.claim(report)
             if not metered:
                 self._unmetered.clear()
+                self._has_unreported_command = False
             return metered
 
     def in_flight(self) -> Cost:
@@ -154,6 +182,7 @@ class StepMeter:
         for permit in list(self.open):
             permit.exchange.give_up()
         self._charge_unmetered()
+        self.charge_commands(is_closing=True)
         return self.find_hidden_error() or self.rejection or next(iter(self.paused), None)
 
     def _charge_unmetered(self) -> None:
