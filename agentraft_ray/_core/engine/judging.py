@@ -23,7 +23,7 @@ from agentraft_ray._util.blocking import in_thread, is_cancellation_or_exit
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._util.verdicts import merge_verdicts
 from agentraft_ray._util.waves import next_stage
-from agentraft_ray.errors import OutputMismatch
+from agentraft_ray.errors import FileUnavailable, OutputMismatch
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import ErrorBound, Step
 from agentraft_ray.taxonomy import (
@@ -32,11 +32,13 @@ from agentraft_ray.taxonomy import (
     FREE,
     Allowance,
     Cost,
+    VerdictKind,
     VerificationResult,
 )
 from agentraft_ray.verifier._base import Verifier, VerifyInput, fault
 from agentraft_ray.verifier._calling import attribute_verdict
 from agentraft_ray.verifier._combined import checks_of, members_with
+from agentraft_ray.verifier._folder_changes import verified_folder, with_rejected_diff
 from agentraft_ray.verifier._spending import RequestPermit, Spending, with_spent_cost
 from agentraft_ray.verifier.composite import ask_all
 
@@ -211,8 +213,11 @@ async def judge(
     near = outputs.cached_outputs(parents) or await outputs.fetch(parents)
     calls = await outputs.calls.trace(command.trace) if command.trace else ()
 
+    latest: VerifyInput | None = None
+
     def request() -> VerifyInput:
-        return VerifyInput(
+        nonlocal latest
+        latest = VerifyInput(
             task=outputs.task(hosted.compiled),
             step=hosted.compiled.pipeline.steps[step],
             output=outputs.decode_for_verifier(step, data),
@@ -223,9 +228,10 @@ async def judge(
             calls=calls,
             output_bytes=len(data),
         )
+        return latest
 
     limits = hosted.compiled.limit_scope(permits, is_batch=command.is_batch)
-    return await verify_output(
+    verdict = await verify_output(
         hosted.compiled,
         step,
         request,
@@ -235,6 +241,12 @@ async def judge(
         only=command.only,
         standing=command.standing if command.is_stored else None,
     )
+    is_rejected = verdict is not None and verdict.kind is VerdictKind.REJECT
+    if is_rejected and latest is not None and (folder := verified_folder(latest)) is not None:
+        # The retry starts without the rejected changes, so its hint shows them.
+        with suppress(FileUnavailable):
+            verdict = await in_thread(with_rejected_diff, verdict, replace(latest, output=folder))
+    return verdict
 
 
 def waits_long(state: RunState, wait_s: float, limits: Limits) -> bool:

@@ -14,10 +14,12 @@ from agentraft_ray._folders.running.dependencies import (
     enclosing_dependency,
     find_dependencies,
     lending,
+    lending_variables,
 )
 from agentraft_ray._folders.running.processes import run_process, wait_for_exit
 from agentraft_ray._folders.running.sandbox import (
     Mount,
+    can_overlay,
     home_directory,
     sandbox_command,
     visible_paths,
@@ -30,6 +32,7 @@ NOT_FOUND = 127  # the exit code of a shell for a missing program
 
 _EXIT_TIMEOUT_S = 10.0
 _NODE_CACHES = (".cache", ".tmp", ".vite", ".vite-temp")
+_MAX_PACKAGE_MOUNTS = 1_500  # bubblewrap takes 9,000 arguments.
 
 
 def run_confined(
@@ -44,7 +47,7 @@ def run_confined(
     """Return the exit code and the output of a command. See `run_process`."""
     original = copy.original
     program = toolchains.find_program(command[0], original)
-    # `setup` installs the dependencies, so it must not find read-only ones in their place.
+    # `setup` installs the dependencies, so it must not find lent ones in their place.
     wanted = [] if is_setup else find_dependencies(copy.folder)
     mounts = _host_mounts(copy, command, program, access, wanted)
     inside = [mount for mount in mounts if mount.target.is_relative_to(original)]
@@ -57,11 +60,16 @@ def run_confined(
             wanted.append(path)
     readable, writable = (_relative_paths(it, original) for it in (access.read, access.write))
 
+    granted = set(readable).difference(wanted).union(writable)
+
     def create_mount_point(path: str) -> None:
         if (original / path).is_dir():
             (copy.path / path).mkdir()
-        else:
+        elif path in granted:
             (copy.path / path).touch()
+        else:  # A build may write such a file again.
+            with (copy.path / path).open("xb") as file:
+                file.write((original / path).read_bytes())
 
     place = original if _can_mount(original, mounts) else copy.path
     mounts.append(Mount("--bind", str(copy.path), place))
@@ -73,14 +81,45 @@ def run_confined(
     wanted = [path for path in (*wanted, *readable, *writable) if (original / path).exists()]
     with lending(copy.path, wanted, create_mount_point) as lent:
         for path in lent:
-            kind = "--bind" if path in writable else "--ro-bind"
-            mounts.append(Mount(kind, str(original / path), place / path))  # type: ignore[arg-type]
-            stores = (it for it in inside if it.kind == "--tmpfs")
-            mounts += [it for it in stores if original / path in it.target.parents]
-            caches = [name for name in _NODE_CACHES if (original / path / name).is_dir()]
-            if os.path.basename(path) == "node_modules":
-                mounts += [Mount("--tmpfs", "", place / path / name) for name in caches]
-        return _run(command, mounts, place, access, timeout_s=timeout_s, is_over=is_over)
+            if path in granted:
+                kind = "--bind" if path in writable else "--ro-bind"
+                mounts.append(Mount(kind, str(original / path), place / path))  # type: ignore[arg-type]
+            elif (original / path).is_dir():
+                room = _MAX_PACKAGE_MOUNTS - len(mounts)
+                mounts += _lend_directory(original / path, place / path, room)
+            # Stores stay hidden below a lent path, and `write=` applies there too.
+            below = (it for it in inside if original / path in it.target.parents)
+            mounts += [it for it in below if it.kind in ("--tmpfs", "--bind")]
+        variables = lending_variables(lent) | access.variables(command[0], place)
+        return _run(
+            command,
+            mounts,
+            place,
+            variables,
+            network=access.network,
+            timeout_s=timeout_s,
+            is_over=is_over,
+        )
+
+
+def _lend_directory(source: Path, target: Path, max_mounts: int) -> list[Mount]:
+    """Return the mounts of installed packages. No write reaches the user's directory."""
+    is_node = source.name == "node_modules"
+    if can_overlay(source):
+        mounts = [Mount("--tmp-overlay", str(source), target)]
+    elif is_node and len(entries := list(source.iterdir())) <= max_mounts:
+        # Tools create their caches beside the packages, so that directory must be writable.
+        mounts = [Mount("--tmpfs", "", target)]
+        for entry in entries:
+            if entry.is_symlink():
+                mounts.append(Mount("--symlink", os.readlink(entry), target / entry.name))
+            else:
+                mounts.append(Mount("--ro-bind", str(entry), target / entry.name))
+    else:
+        mounts = [Mount("--ro-bind", str(source), target)]
+    # The existing caches hold builds of the original files.
+    caches = [name for name in _NODE_CACHES if is_node and (source / name).is_dir()]
+    return mounts + [Mount("--tmpfs", "", target / name) for name in caches]
 
 
 def granted_paths(paths: Sequence[str], original: Path) -> list[Path]:
@@ -159,16 +198,17 @@ def _run(
     command: Sequence[str],
     mounts: Sequence[Mount],
     place: Path,
-    access: Access,
+    variables: dict[str, str],
     *,
+    network: bool,
     timeout_s: float,
     is_over: Callable[[], bool],
 ) -> tuple[int | None, str]:
-    variables = {"HOME": str(home_directory()), **access.variables(command[0], place)}
-    if not access.network:
+    variables = {"HOME": str(home_directory()), **variables}
+    if not network:
         variables["CARGO_NET_OFFLINE"] = "true"
     with tempfile.TemporaryFile() as status:
-        words = sandbox_command(mounts, place, network=access.network, status_fd=status.fileno())
+        words = sandbox_command(mounts, place, network=network, status_fd=status.fileno())
         try:
             code, output = run_process(
                 [*words, *command],

@@ -44,6 +44,15 @@ def find_dependencies(folder: Folder) -> list[str]:
     return sorted(found)
 
 
+def lending_variables(lent: Iterable[str]) -> dict[str, str]:
+    """Return the variables with which tools use lent packages as they are.
+
+    `uv run` would install the copy again. That may need a network, and without the sandbox it would
+    leave the user's environment pointing at a deleted copy.
+    """
+    return {"UV_NO_SYNC": "1"} if ".venv" in map(os.path.basename, lent) else {}
+
+
 def enclosing_dependency(folder: Folder, tool: Path) -> str | None:
     """Return the relative path to lend for a tool in the original directory.
 

@@ -34,7 +34,17 @@ def find_named_files(command: Sequence[str], find_file: Callable[[str], str | No
         return set(filter(None, paths))
 
     named = [*_list_scripts(words, find), *_list_settings(words), *_list_tests(words)]
+    named += _list_unittest_modules(words)
     return set[str]().union(*map(find, named))
+
+
+def unittest_patterns(command: Sequence[str]) -> list[str]:
+    """Return the patterns of the files in which unittest looks for tests."""
+    patterns = ["test*.py"]  # A script or a Makefile may start it too.
+    for previous, word in pairwise(_unittest_arguments(list(_split_words(command)))):
+        if previous in ("-p", "--pattern") or word.startswith("--pattern="):
+            patterns.append(word.removeprefix("--pattern="))
+    return patterns
 
 
 def uses_make(command: Sequence[str]) -> bool:
@@ -90,6 +100,23 @@ def _list_tests(words: Sequence[str]) -> Iterator[str]:
             yield from re.findall(r"^(.*\.py)(?:::|$)", word)
         else:
             is_pytest = os.path.basename(word) == "pytest"
+
+
+def _unittest_arguments(words: Sequence[str]) -> Iterator[str]:
+    """Yield the word "unittest" and its arguments."""
+    is_unittest = False
+    for word in words:
+        is_unittest = word == "unittest" or (is_unittest and not _SHELL_SEPARATOR.fullmatch(word))
+        if is_unittest:
+            yield word
+
+
+def _list_unittest_modules(words: Sequence[str]) -> Iterator[str]:
+    """Yield the files that an argument such as `checks.calc.Add.test_add` may name."""
+    for previous, word in pairwise(_unittest_arguments(words)):
+        if previous != "-k":
+            names = word.removesuffix(".py").split(".")
+            yield from (f"{'/'.join(names[: end + 1])}.py" for end in range(len(names)))
 
 
 def _list_settings(words: Sequence[str]) -> Iterator[str]:

@@ -5,15 +5,21 @@ from __future__ import annotations
 import configparser
 import json
 import os
+import re
 import sys
 import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
 
+from agentraft_ray._folders.capture import exact_pattern
 from agentraft_ray._folders.entries import LINK, TreeEntry, is_file
 from agentraft_ray._folders.rules import matching_paths
 from agentraft_ray._folders.running.dependencies import find_dependencies
-from agentraft_ray._folders.running.named_files import find_named_files, uses_make
+from agentraft_ray._folders.running.named_files import (
+    find_named_files,
+    unittest_patterns,
+    uses_make,
+)
 from agentraft_ray._folders.running.toolchains import PYTEST_FILES
 from agentraft_ray._folders.value import Folder, entries_of, original_path
 
@@ -22,6 +28,8 @@ _USUAL_TESTS = (
     *("test-*.*js", "*-test.*js", "*.test.*", "*.spec.*[jt]s", "*.spec.[jt]sx"),
     *("*_spec.rb", "*.snap"),
 )
+# unittest's pattern also matches ordinary modules, such as `testimonials.py`.
+_DEFINES_TESTS = re.compile(rb"\bdef (test|runTest|load_tests)|\bclass \w+\([^)]*Test")
 # Test runners load these files without being told to, and each can skip or replace the tests.
 _RUNNER_FILES = (
     *PYTEST_FILES,
@@ -64,7 +72,7 @@ def find_protected_changes(
     named = _named_files(command, old, str(original_path(after)))
     runner_files = [*_RUNNER_FILES, *(_MAKEFILES if uses_make(command) else ())]
     guarded = changed if protecting else [path for path in changed if is_file(old.get(path))]
-    protecting = protecting or list(_USUAL_TESTS)
+    protecting = protecting or _usual_tests(old, changed, command)
     found = {*matching_paths(protecting, guarded), *matching_paths(runner_files, changed)}
     found.update(named.intersection(changed))
     if added := [path for path in changed if path not in old]:
@@ -77,7 +85,9 @@ def find_protected_changes(
     return sorted(found.difference(matching_paths(allowing, found)))
 
 
-def find_deleted_tests(folder: Folder, patterns: Sequence[str]) -> list[str]:
+def find_deleted_tests(
+    folder: Folder, patterns: Sequence[str], command: Sequence[str]
+) -> list[str]:
     """Return the captured files that `patterns` protect, and that a step has deleted or emptied."""
     entries = entries_of(folder)
     deleted = [
@@ -86,7 +96,7 @@ def find_deleted_tests(folder: Folder, patterns: Sequence[str]) -> list[str]:
         if _has_content(entries.base.get(path)) and not _has_content(entries.get(path))
     ]
     protecting, allowing = _split(patterns)
-    tests = matching_paths(protecting or _USUAL_TESTS, deleted)
+    tests = matching_paths(protecting or _usual_tests(entries.base, deleted, command), deleted)
     return sorted(set(tests).difference(matching_paths(allowing, deleted)))
 
 
@@ -99,6 +109,17 @@ def find_replaced_dependencies(folder: Folder) -> list[str]:
         if inside and inside <= changed:
             found.append(dependency)
     return found
+
+
+def _usual_tests(
+    entries: Mapping[str, TreeEntry], changed: Sequence[str], command: Sequence[str]
+) -> list[str]:
+    """Return the default patterns, with one for each module in which unittest finds tests."""
+    modules = matching_paths(unittest_patterns(command), changed)
+    tests = [
+        path for path in modules if path in entries and _DEFINES_TESTS.search(entries[path].data)
+    ]
+    return [*_USUAL_TESTS, *map(exact_pattern, tests)]
 
 
 def _split(patterns: Sequence[str]) -> tuple[list[str], list[str]]:

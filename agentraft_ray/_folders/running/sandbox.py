@@ -5,7 +5,9 @@ The sandbox starts with an empty root, so a path that nobody has listed does not
 
 from __future__ import annotations
 
+import functools
 import os
+import re
 import shutil
 import subprocess
 import tempfile
@@ -28,12 +30,19 @@ _SYSTEM_NAMES = frozenset({"bin", "sbin", "lib", "lib64", "libexec", "share", "i
 _MAX_LINKS = 40  # as in Linux
 _PROBE_TIMEOUT_S = 60.0
 _working: set[str] = set()  # A failure is not cached, because the user may repair it.
+_APPARMOR_ERROR = re.compile(r"RTM_NEW(ADDR|LINK)|setting up [ug]id map: Permission denied")
+_APPARMOR_REMEDY = (
+    "AppArmor causes this on Ubuntu until bubblewrap has a profile. To add one, run as root: "
+    "apt install apparmor-profiles && "
+    "cp /usr/share/apparmor/extra-profiles/bwrap-userns-restrict /etc/apparmor.d/ && "
+    "apparmor_parser -r /etc/apparmor.d/bwrap-userns-restrict"
+)
 
 
 class Mount(NamedTuple):
     """One path in the sandbox. `source` is a path on the host, or the target of a link."""
 
-    kind: Literal["--ro-bind", "--bind", "--tmpfs", "--symlink"]
+    kind: Literal["--ro-bind", "--bind", "--tmp-overlay", "--tmpfs", "--symlink"]
     source: str
     target: Path
 
@@ -45,17 +54,33 @@ def find_sandbox_problem() -> str:
         return "bubblewrap is not installed (on Debian and Ubuntu: apt install bubblewrap)"
     if program in _working:
         return ""
-    probe = [*sandbox_command(visible_paths(()), Path("/")), "/bin/sh", "-c", ":"]
+    if not (problem := _probe(())):
+        _working.add(program)
+    return problem
+
+
+@functools.lru_cache(maxsize=1_024)
+def can_overlay(directory: Path) -> bool:
+    """Return True if the sandbox can show a directory whose changes it discards.
+
+    That needs bubblewrap 0.11, and a kernel and a file system that allow it in a user namespace.
+    """
+    return not _probe([Mount("--tmp-overlay", str(directory), Path("/overlay"))])
+
+
+def _probe(mounts: Iterable[Mount]) -> str:
+    """Return the reason why a sandbox with these further mounts does not start, or ""."""
+    probe = [*sandbox_command([*visible_paths(()), *mounts], Path("/")), "/bin/sh", "-c", ":"]
     try:
         ended = subprocess.run(  # noqa: S603
             probe, env={}, capture_output=True, text=True, timeout=_PROBE_TIMEOUT_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"bubblewrap cannot start ({error})"
-    if ended.returncode:
-        return f"bubblewrap cannot create its namespaces here ({ended.stderr.strip()[:300]})"
-    _working.add(program)
-    return ""
+    if not ended.returncode:
+        return ""
+    remedy = f". {_APPARMOR_REMEDY}" if _APPARMOR_ERROR.search(ended.stderr) else ""
+    return f"bubblewrap cannot create its namespaces here ({ended.stderr.strip()[:300]}{remedy})"
 
 
 def sandbox_command(
@@ -75,7 +100,10 @@ def sandbox_command(
     # A parent would cover a path that was mounted before it. Of equal paths, the last one wins.
     latest = {mount.target: mount for mount in mounts}
     for kind, source, target in sorted(latest.values(), key=lambda it: len(it.target.parts)):
-        words += [kind, str(target)] if kind == "--tmpfs" else [kind, source, str(target)]
+        if kind == "--tmp-overlay":
+            words += ["--overlay-src", source, kind, str(target)]
+        else:
+            words += [kind, str(target)] if kind == "--tmpfs" else [kind, source, str(target)]
     return [*words, "--remount-ro", "/", "--chdir", str(directory), "--"]
 
 

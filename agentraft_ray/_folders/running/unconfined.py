@@ -19,6 +19,7 @@ from agentraft_ray._folders.running.dependencies import (
     find_dependencies,
     is_environment,
     lending,
+    lending_variables,
 )
 from agentraft_ray._folders.running.processes import run_process
 from agentraft_ray._folders.working_copy import WorkingCopy
@@ -74,7 +75,7 @@ def run_unconfined(
         words[0] = str(original / words[0])
     wanted = [] if is_setup else find_dependencies(copy.folder)
     with (
-        lending(copy.path, wanted, lend),
+        lending(copy.path, wanted, lend) as lent,
         tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch,
     ):
         program = str(copy.path / words[0]) if "/" in words[0] else words[0]
@@ -83,7 +84,7 @@ def run_unconfined(
         code, output = run_process(
             [sys.executable, "-I", "-S", watchdog.__file__, scratch, *words],
             directory=copy.path,
-            variables=variables | {"TMPDIR": scratch},
+            variables=lending_variables(lent) | variables | {"TMPDIR": scratch},
             timeout_s=timeout_s,
             is_over=is_over,
             stdin=subprocess.PIPE,  # The watchdog ends the command when this pipe closes.

@@ -48,14 +48,14 @@ async def run(repo: Path, *steps: Step) -> RunResult:
 
 
 async def hint_for(repo: Path, verifier: Any, files: Mapping[str, str | None]) -> str | None:
-    """Return the verifier's hint for an edit, or None if the edit passes."""
+    """Return the verifier's hint for an edit without its diff, or None if the edit passes."""
     result = await run(repo, Step("fix", writes(files), verifier=verifier, max_retries=0))
     if result.success:
         return None
     verdict = result.steps[0].verification
     assert verdict is not None, result.error
     assert verdict.hint, result.error
-    return verdict.hint
+    return verdict.hint.partition("\n\nThese changes were rejected")[0]
 
 
 async def command_result(repo: Path, command: Sequence[Any], **options: Any) -> Any:

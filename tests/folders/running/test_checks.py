@@ -506,9 +506,9 @@ def test_every_option_changes_the_identity() -> None:
     assert len(identities) == len(changes)
 
 
-def test_verdict_has_time_for_the_command_and_two_setups() -> None:
-    assert 5_000 < CommandVerifier(["true"], timeout_s=5_000).needed_time_s() < 5_600
-    assert CommandVerifier(["true"], timeout_s=5_000, setup=["true"]).needed_time_s() > 6_200
+def test_verdict_has_time_for_two_commands_and_two_setups() -> None:
+    assert 10_000 < CommandVerifier(["true"], timeout_s=5_000).needed_time_s() < 10_600
+    assert CommandVerifier(["true"], timeout_s=5_000, setup=["true"]).needed_time_s() > 11_200
 
 
 async def test_only_the_step_that_has_deleted_a_test_is_blamed(repo: Path) -> None:
@@ -562,3 +562,28 @@ async def test_a_missing_sandbox_stops_a_run_that_has_no_folder_yet(
     step = Step("clone", lambda ctx: pytest.fail("It has run."), verifier=CommandVerifier([PYTHON]))
     async with agentraft_ray.wrap(step, store="memory") as coordinator:
         assert "apt install bubblewrap" in (await coordinator.run(agentraft_ray.Task("Fix"))).error
+
+
+@pytest.mark.parametrize(
+    ("arguments", "name"),
+    [
+        ([], "testcalc.py"),
+        (["discover", "-p", "check_*.py"], "check_calc.py"),
+        (["discover", "--pattern=*checks.py"], "calc_checks.py"),
+        (["-v", "checks.calc.Add.test_add"], "checks/calc.py"),
+        (["checks/calc.py"], "checks/calc.py"),
+    ],
+)
+async def test_tests_of_unittest_are_protected(repo: Path, arguments: list[str], name: str) -> None:
+    case = "import unittest\nclass Add(unittest.TestCase):\n    def test_add(self): {}\n"
+    write(repo, {name: case.format("self.fail()"), "testimonials.py": ""})
+    check = CommandVerifier([PYTHON, "-m", "unittest", *arguments], sandbox=False)
+    edit = {name: case.format("pass"), "testimonials.py": "QUOTES = []"}
+    assert f"must not change: {[name]}" in await hint_for(repo, check, edit)
+
+
+async def test_an_earlier_step_must_not_delete_a_test_of_unittest(repo: Path) -> None:
+    write(repo, {"testcalc.py": TEST})
+    first = Step("tidy", writes({"testcalc.py": None}), max_retries=0)
+    fix = Step("fix", writes({"new": ""}), verifier=CommandVerifier(["true"], sandbox=False))
+    assert "must not be deleted" in (await run(repo, first, fix)).error
