@@ -136,6 +136,11 @@ async def verify_output(
     verdict = validate(result)
     verdict = verdict if verdict.cost is not FREE else with_spent_cost(verdict, spending)
     verdict = attribute_verdict(verdict, verifier)
+    if verdict.kind is VerdictKind.REJECT and (folder := verified_folder(verify_input)) is not None:
+        # The retry starts without the rejected changes, so its hint shows them.
+        with suppress(FileUnavailable):
+            rejected = replace(verify_input, output=folder)
+            verdict = await in_thread(with_rejected_diff, verdict, rejected)
     return await with_approval(verdict, verify_input.step, lambda: request().output)
 
 
@@ -213,11 +218,8 @@ async def judge(
     near = outputs.cached_outputs(parents) or await outputs.fetch(parents)
     calls = await outputs.calls.trace(command.trace) if command.trace else ()
 
-    latest: VerifyInput | None = None
-
     def request() -> VerifyInput:
-        nonlocal latest
-        latest = VerifyInput(
+        return VerifyInput(
             task=outputs.task(hosted.compiled),
             step=hosted.compiled.pipeline.steps[step],
             output=outputs.decode_for_verifier(step, data),
@@ -228,10 +230,9 @@ async def judge(
             calls=calls,
             output_bytes=len(data),
         )
-        return latest
 
     limits = hosted.compiled.limit_scope(permits, is_batch=command.is_batch)
-    verdict = await verify_output(
+    return await verify_output(
         hosted.compiled,
         step,
         request,
@@ -241,12 +242,6 @@ async def judge(
         only=command.only,
         standing=command.standing if command.is_stored else None,
     )
-    is_rejected = verdict is not None and verdict.kind is VerdictKind.REJECT
-    if is_rejected and latest is not None and (folder := verified_folder(latest)) is not None:
-        # The retry starts without the rejected changes, so its hint shows them.
-        with suppress(FileUnavailable):
-            verdict = await in_thread(with_rejected_diff, verdict, replace(latest, output=folder))
-    return verdict
 
 
 def waits_long(state: RunState, wait_s: float, limits: Limits) -> bool:

@@ -52,7 +52,8 @@ class State(TypedDict, total=False):
 
 
 def node(state: State) -> State:
-    append(current_step().workdir / "log.txt", "N" if current_step().hint else "n")
+    has_seen_diff = "\n+abcn" in (current_step().hint or "")
+    append(current_step().workdir / "log.txt", "N" if has_seen_diff else "n")
     return {}
 
 
