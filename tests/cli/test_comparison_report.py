@@ -84,6 +84,7 @@ def test_text_of_an_edited_step_is_labelled_in_the_terminal(
     monkeypatch.setattr("sys.stdin", io.StringIO("3\nboth\n"))  # The input ends before the rows.
     stopped = agentraft(*compare, "--label", code=None)
     assert (stopped.code != 0, "step draft" in stopped.err) == (True, True)
-    monkeypatch.setattr("sys.stdin", io.StringIO("neither\n"))
+    # The first label is for that row's results. Two wrong drafts need no second label.
+    monkeypatch.setattr("sys.stdin", io.StringIO("both\nneither\n"))
     found = agentraft(*compare, "--label", "--json").document
     assert (found["edited"], found["labels"], found["unlabelled"]) == (2, 2, 0)

@@ -267,7 +267,10 @@ class _Tally:
 
     async def _add_difference(self, pair: Pair, inputs: bytes | None) -> None:
         old, new = await self._reader.grade_pair(pair)
-        pair = await self._reader.find_deciding_outputs(pair)
+        if (results := pair.results) is not None and results.differs:
+            is_equal = pair.old.mark == pair.new.mark
+            if is_equal or (old, new) != await self._reader.grade_outputs(pair):
+                pair = results  # The earlier step's outputs would not explain the grades.
         answer = pair.answer
         entry = pair.new.entry
         is_from_table = any(side.entry.has_table_answer for side in pair)

@@ -424,10 +424,10 @@ class PairReader:
 
     async def grade_pair(self, pair: Pair) -> tuple[Grade, Grade]:
         """Return the grades of the old and the new side of a row that differs."""
-        grades = await self._grade_outputs(pair)
+        grades = await self.grade_outputs(pair)
         if (results := pair.results) is None:
             return grades
-        later = list(await self._grade_outputs(results))
+        later = list(await self.grade_outputs(results))
         marks = (results.answer or RightAnswer()).marks
         for at, side in enumerate(pair):
             # A result with a reviewer's wording may be right, although it is unlike the answer.
@@ -444,10 +444,11 @@ class PairReader:
         """Return a row's results if its grades now depend on them, and otherwise the row itself."""
         if (results := pair.results) is None or not results.differs:
             return pair
-        grades = await self._grade_outputs(pair)
+        grades = await self.grade_outputs(pair)
         return results if is_graded(grades) and "right" in grades else pair
 
-    async def _grade_outputs(self, pair: Pair) -> tuple[Grade, Grade]:
+    async def grade_outputs(self, pair: Pair) -> tuple[Grade, Grade]:
+        """Return the grades of the compared outputs, whatever the later steps have made of them."""
         answer = pair.answer or RightAnswer()
         old = await self._grade_side(pair.old, pair)
         try:

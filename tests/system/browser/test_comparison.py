@@ -100,6 +100,8 @@ def test_text_of_an_edited_step_is_labelled(page: Page, serve: Callable[..., Thr
         page.wait_for_text("Which output of the step “sort” is right?")
         first, _ = page.js(TEXTS_OF, ".choice")
         press(page, "1" if "can help" in first else "2")
+        page.wait_for_text("Which output is right?")  # The same row returns with its results.
+        press(page, "3")
     page.wait_for_text("All drawn rows have a label")
     press(page, "v")
     page.wait_for_text("The new version is better")
