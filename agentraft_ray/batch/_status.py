@@ -15,8 +15,8 @@ from agentraft_ray.client._pending_decisions import PendingDecisions
 __all__ = ["build_status", "read_status"]
 
 _UNREAD = (
-    "The input was not read to its end, and the batch has only {:,} rows. "
-    "Run it again with the same input and options, or with all rows and without partial_input."
+    "Rows remain, and no process is running this batch. Its input was not read to its end, so "
+    "run it again with the same input and options."
 )
 _UNCOLLECTED = "Runs remain to be copied. If the collection has stopped, repeat it."
 
@@ -35,7 +35,9 @@ async def read_status(client: Client, table: BatchTable, *, refreshes: bool = Fa
         run_ids = [decision.run_id for decision in pending.values()]
         status = replace_field(status, decided=len(await find_decided_rows(client, table, run_ids)))
     if status.state == "interrupted" and (head.collected or not head.is_read):
-        reason = _UNCOLLECTED if head.collected else _UNREAD.format(head.size)
+        reason = _UNCOLLECTED if head.collected else _UNREAD
+        if head.is_source_partial and not head.collected:
+            reason += " You can also run it with all rows and without partial_input."
         return replace_field(status, reason=reason, redacted_reason=reason)
     return status
 

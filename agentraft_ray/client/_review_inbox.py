@@ -307,6 +307,7 @@ class ReviewInbox:
         *,
         after: str | None = None,
         max_chars: int | None = None,
+        by: str = "",
     ) -> ReviewItem | None:
         """Claim and return the first item that no other reviewer holds, or return None.
 
@@ -315,9 +316,12 @@ class ReviewInbox:
             wanted: The waits to choose from.
             after: The cursor of the last item to skip.
             max_chars: See `item`.
+            by: The name in the reviewer's decisions, if it is not `reviewer`. An item that has
+                such a decision and needs further reviewers is skipped.
         """
         async for entry in self.entries(wanted, after=after):
-            if await self.claim(reviewer, entry.wait):
+            is_decided = any(decision.by == (by or reviewer) for decision in entry.proposed)
+            if not is_decided and await self.claim(reviewer, entry.wait):
                 try:
                     return await self.item(entry.wait.run_id, entry.wait.id, max_chars=max_chars)
                 except WaitEnded:

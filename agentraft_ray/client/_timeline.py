@@ -174,8 +174,9 @@ def _describe_step_committed(_: Plan, record: StepCommitted) -> dict[str, Any]:
 
 
 def _describe_rejection(plan: Plan, record: AttemptRejected) -> dict[str, Any]:
+    blamed = "/".join(filter(None, [_name(plan, record.blame), record.child]))
     return {
-        "detail": f"blames {_name(plan, record.blame)}" if record.blame >= 0 else "",
+        "detail": f"blames {blamed}" if record.blame >= 0 else "",
         "verdict": verdict_view(certificate_with_remarks(record)),
     }
 

@@ -54,7 +54,8 @@ class TreeNode:
     Attributes:
         name: The name of the step, agent, model, tool or verifier.
         status: The status of the attempt or call. That of a verdict is "passed", "rejected" or
-            "undecided". A call that a guard would have blocked has the status "shadow".
+            "undecided". A call that a guard would have blocked has the status "shadow". A node or
+            child run whose output a later check has rejected has the status "blamed".
         summary: The start of a tool's arguments, of an attempt's error, or of a verdict's reason.
             For an effect, it also says if only a human has confirmed the outcome.
         attempt: The number of the attempt. For a step, it is that of the latest attempt.
@@ -100,9 +101,16 @@ class RunTree:
 
 @dataclass(slots=True)
 class _AttemptLog:
-    """The cost of an attempt, the times at which it was active, and its verdicts."""
+    """The cost of an attempt, the times at which it was active, and its verdicts.
+
+    Attributes:
+        child_costs: The spending of each child run during this attempt, by run id.
+        blames: The hint for each blamed node or child run, by name.
+    """
 
     cost: Cost = FREE
+    child_costs: dict[str, Cost] = field(default_factory=dict)
+    blames: dict[str, str] = field(default_factory=dict)
     times: list[float] = field(default_factory=list)
     verdicts: list[TreeNode] = field(default_factory=list)
 
@@ -114,7 +122,6 @@ class _TreeBuilder:
         self._steps: list[StepRecords] = []
         self._attempts = defaultdict[tuple[int, int], _AttemptLog](_AttemptLog)
         self._summaries: dict[int, str] = {}
-        self._child_costs: dict[str, Cost] = {}
         # The `CallRecorded.execution` that a human may have settled, by effect id and by position.
         self._latest_executions: dict[bytes, bytes] = {}
         self._executions: dict[int, bytes] = {}
@@ -141,8 +148,8 @@ class _TreeBuilder:
             case CallRecorded():
                 self._open(state, record.step, record.cost)
             case ChildCharged():
-                self._open(state, record.step, record.added.cost)
-                self._child_costs[record.child] = record.total.cost
+                costs = self._open(state, record.step, record.added.cost).child_costs
+                costs[record.child] = costs.get(record.child, FREE) + record.added.cost
             case SampleRecorded() | AttemptFailed():
                 attempt = self._open(state, record.step, record.cost)
                 attempt.times += (record.at - record.cost.seconds, record.at)
@@ -151,12 +158,17 @@ class _TreeBuilder:
             case StepCommitted():
                 self._note_output(state, record.certificate.step, record, record.certificate)
             case AttemptRejected():
-                self._note_output(
-                    state, record.certificate.step, record, certificate_with_remarks(record)
-                )
+                self._note_rejection(state, record)
             case RolledBack():
                 attempt = self._open(state, record.suspect, FREE)
                 attempt.verdicts.append(_describe_verdict(certificate_with_remarks(record), None))
+                attempt.blames[record.child] = record.hint
+
+    def _note_rejection(self, state: RunState, record: AttemptRejected) -> None:
+        step = record.certificate.step
+        self._note_output(state, step, record, certificate_with_remarks(record))
+        if record.blame == step:
+            self._open(state, step, record.cost).blames[record.child] = record.hint
 
     def _note_effect(self, state: RunState, record: CallRecorded) -> None:
         if record.stage != "reused" and not record.is_performed:
@@ -261,6 +273,7 @@ class _TreeBuilder:
         """Yield the depth, the agent and the node of each of an attempt's calls."""
         positions = log.positions(number)
         records = [log.calls[position] for position in positions]
+        attempt = self._attempts[log.step, number]
         room = max(0, _MAX_CALLS - self._calls)
         self._calls += len(records)
         for index, entry in enumerate(order_calls(records)[:room]):
@@ -269,7 +282,7 @@ class _TreeBuilder:
             assert details is not None
             is_replayed = record.attempt < number or record.stage == "reused"
             cost = (
-                self._child_costs.get(record.name, FREE) if record.kind == "run" else details.cost
+                attempt.child_costs.get(record.name, FREE) if record.kind == "run" else details.cost
             )
             node = TreeNode(
                 kind=details.kind,
@@ -292,7 +305,7 @@ class _TreeBuilder:
                 node = replace(node, status="succeeded", summary=summary)
             elif outcome is not None and node.status == "unknown":
                 node = replace(node, status="failed")
-            yield entry.depth, details.agent, node
+            yield entry.depth, details.agent, _with_blame(node, record, attempt.blames)
 
 
 async def read_tree(logs: RunLogs, run_id: str) -> RunTree:
@@ -308,6 +321,18 @@ async def read_tree(logs: RunLogs, run_id: str) -> RunTree:
         return tree
     statuses = {run_id: status_of(meta) for run_id, meta in await live_metas(logs.store, unknown)}
     return replace(tree, steps=[_with_statuses(step, statuses) for step in tree.steps])
+
+
+def _with_blame(node: TreeNode, record: CallRecorded, blames: Mapping[str, str]) -> TreeNode:
+    """Mark a node or child run that was blamed, or whose own check has blamed another."""
+    if record.child is None:
+        return node
+    if node.name in blames:
+        return replace(node, status="blamed", summary=_shorten(blames[node.name]))
+    if node.status == "rolled_back" and record.error is not None:
+        blamed = ", ".join(filter(None, blames)) or "an earlier step"
+        return replace(node, status="rejected", summary=f"blames {blamed}")
+    return node
 
 
 def _unknown_children(node: TreeNode) -> Iterator[str]:

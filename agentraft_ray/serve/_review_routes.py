@@ -187,6 +187,7 @@ async def claim_next_wait(
         posted.build_filter(principal),
         after=posted.after,
         max_chars=_TEXT_CHARS,
+        by=principal.name,
     )
     return ClaimedItem(await _with_form(services, item, principal) if item else None)
 

@@ -102,6 +102,7 @@ class ServeSettings(LayeredSettings):
     )
     approvers: int | str = Field(
         1,
+        union_mode="left_to_right",  # An environment variable gives the number as text.
         description=(
             "The number of reviewers who must approve, or a 'module:function' that returns it."
         ),

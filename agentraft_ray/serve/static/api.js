@@ -82,7 +82,11 @@ function keepLargeInteger(_, value, context) {
   return /^-?\d{16,}$/.test(context?.source ?? "") && !Number.isSafeInteger(value) ? JSON.rawJSON(context.source) : value;
 }
 
-export async function post(path, body, { keepalive = false } = {}) {
+// Whether a request may succeed later, because the server or its store was unreachable.
+export const isLost = (error) => error instanceof TypeError || (error instanceof Problem && error.status === 503);
+
+// If the connection is lost, `keepsTrying()` decides whether to send the request again after the first retries.
+export async function post(path, body, { keepalive = false, keepsTrying = () => false } = {}) {
   const key = crypto.getRandomValues(new Uint32Array(4)).join("-"); // Lets the server recognize a retried request.
   for (let attempt = 0; ; attempt += 1) {
     try {
@@ -95,9 +99,8 @@ export async function post(path, body, { keepalive = false } = {}) {
       if (!answer.ok) throw await refused(answer);
       return await answer.json();
     } catch (error) {
-      const isLost = error instanceof TypeError || (error instanceof Problem && error.status === 503);
-      if (!isLost || attempt === 3) throw error;
-      await pause(500 * 2 ** attempt);
+      if (!isLost(error) || (attempt >= 3 && !keepsTrying())) throw error;
+      await pause(500 * 2 ** Math.min(attempt, 2));
     }
   }
 }

@@ -50,8 +50,8 @@ class AuditPage extends LabellingPage {
     const save = (body, label) => this.save({ run_id, earlier_session: this.revised?.session, ...body }, label);
     const confirm = () => this.work(async () => {
       if (!form.isChanged) return save({ label: "right" }, "right");
-      await form.validate();
-      return save(form.body(), "corrected");
+      const { is_edit: isEdit } = await form.validate();
+      return save(form.body(), isEdit ? "corrected" : "right");
     });
     const judge = (key, label, text) => keyButton(key, text, async () => {
       if (await form.mayIgnoreText(labelOf(label))) this.work(() => save({ label }, label));

@@ -215,6 +215,11 @@ class BatchPage {
     return status ? this.batch[status] : this.batch.total;
   }
 
+  // A row runs only while a process owns it.
+  nameOf(status) {
+    return status === "running" && this.batch.state === "interrupted" ? "interrupted" : status;
+  }
+
   drawHead() {
     const { batch } = this;
     const budget = [batch.budget_usd !== null && `$${number(batch.budget_usd, 4)}`, batch.budget_tokens !== null && count(batch.budget_tokens, "token")];
@@ -247,7 +252,7 @@ class BatchPage {
     keepingFocus(this.chips, () => replace(this.chips, STATUSES.filter((status) => batch[status] || status === this.filter.status).map((status) => h("button", {
       type: "button", class: `chip is-${status}`, "data-key": status, "aria-pressed": String(status === this.filter.status),
       onclick: () => this.show({ status: status === this.filter.status && this.filter.cause === null ? null : status, cause: null }),
-    }, `${number(batch[status])} ${status}`)), batch.succeeded > 0 && h("button", {
+    }, `${number(batch[status])} ${this.nameOf(status)}`)), batch.succeeded > 0 && h("button", {
       type: "button", class: "chip is-failed", "data-key": "wrong", title: "The rows whose output differs from their right answer, or was labelled as wrong", "aria-pressed": String(Boolean(this.filter.wrong)),
       onclick: () => this.show({ ...NO_FILTER, wrong: this.filter.wrong ? null : true }),
     }, "known to be wrong")));
@@ -336,7 +341,7 @@ class BatchPage {
         type: "button", class: "plain", id: `expand-${row.position}`, "aria-label": `Details of ${label}`, "aria-expanded": String(isOpen), onclick: toggle,
       }, `${number(row.position)} ${isOpen ? "▾" : "▸"}`)),
       h("th", { scope: "row", class: "id" }, row.run_id ? h("a", { href: runLink(row.run_id), "data-key": row.run_id }, label) : label),
-      cell("status", row.outcome === "unfinished" ? badge(row.status) : h("span", { class: `badge is-${OUTCOMES[row.outcome][0]}`, title: row.accepted }, spaced(row.outcome)),
+      cell("status", row.outcome === "unfinished" ? badge(this.nameOf(row.status)) : h("span", { class: `badge is-${OUTCOMES[row.outcome][0]}`, title: row.accepted }, spaced(row.outcome)),
         row.status === "succeeded" && h("a", { class: "correct meta", href: `#/result/${row.run_id}` }, session.may("overrule") ? "Edit" : "View"),
         row.status === "failed" && row.run_id && session.may("operate") && h("a", { class: "complete meta", href: `#/result/${row.run_id}` }, "Complete"),
         row.blocked_actions > 0 && h("span", { class: "dim" }, ` ${number(row.blocked_actions)} blocked`), row.input_changed && h("div", { class: "dim" }, "input changed"), row.outdated && h("div", { class: "dim" }, "exports an outdated result")),
@@ -353,7 +358,11 @@ class BatchPage {
   }
 
   select(rows, isChecked) {
-    this.selectsAll = false;
+    if (this.selectsAll) { // The server can act on all matching rows, but not on all except some.
+      toast("Single rows cannot be taken out of all matching rows. Clear the selection first.");
+      this.drawRows();
+      return;
+    }
     for (const row of rows) {
       if (!isChecked) this.selected.delete(row.position);
       else if (this.selected.size < MAX_SELECTED) this.selected.set(row.position, row);

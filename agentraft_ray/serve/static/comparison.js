@@ -1,5 +1,6 @@
 // The comparison of two batches: the choice of the other side, the verdict, and the rows that differ.
 
+import { readQuery, writeQuery } from "./address.js";
 import { download, get, post } from "./api.js";
 import { table } from "./boards.js";
 import { ago, ask, badge, count, field, h, keepingFocus, labelOf, loading, money, number, replace, runLink, toast } from "./dom.js";
@@ -23,14 +24,15 @@ const batchLink = (name) => h("a", { href: `#/batch/${encodeURIComponent(name)}`
 export async function versionsPage(main, signal, name) {
   replace(main, loading());
   const [experiments, batches] = await Promise.all([get(`/v1/batches/${encodeURIComponent(name)}/experiments`, signal), get("/v1/batches", signal)]);
-  const listed = (title, found) => table([title, "pipeline", "version", "state", "rows", "cost", "updated"], found.map((one) => [
-    h("a", { href: `#/compare/${encodeURIComponent(name)}/${one.name}`, "data-key": one.name }, one.name), one.pipeline, h("code", {}, one.pipeline_version), badge(one.state),
+  // A version names changes of code within one batch and its experiments, so it cannot tell other batches apart.
+  const listed = (title, found, hasVersions) => table([title, "pipeline", ...(hasVersions ? ["version"] : []), "state", "rows", "cost", "updated"], found.map((one) => [
+    h("a", { href: `#/compare/${encodeURIComponent(name)}/${one.name}`, "data-key": one.name }, one.name), one.pipeline, ...(hasVersions ? [h("code", {}, one.pipeline_version)] : []), badge(one.state),
     number(one.done + one.waiting), money(one.cost), `${ago(one.updated_at)} ago`,
   ]));
   const others = batches.filter((one) => one.name !== name);
   replace(main, h("p", { class: "crumb" }, h("a", { href: `#/batch/${encodeURIComponent(name)}` }, `← ${name}`)),
     h("section", { class: "card", "aria-label": "Experiments" }, h("h1", {}, `Compare ${name} with an experiment`),
-      experiments.length ? listed("experiment", experiments) : h("p", { class: "empty" }, "This batch has no experiments. Try another version on its rows with ", h("code", {}, `agentraft batch experiment ${name}`), ".")),
+      experiments.length ? listed("experiment", experiments, true) : h("p", { class: "empty" }, "This batch has no experiments. Try another version on its rows with ", h("code", {}, `agentraft batch experiment ${name}`), ".")),
     others.length > 0 && h("section", { class: "card", "aria-label": "Batches" }, h("h2", {}, "Or with another batch that has the same rows"), listed("batch", others)));
 }
 
@@ -42,7 +44,7 @@ export async function comparisonPage(main, signal, old, other) {
 
 class ComparisonPage {
   constructor(main, signal, old, other) {
-    Object.assign(this, { signal, old, other, path: comparisonPath(old, other), change: null, start: 0 });
+    Object.assign(this, { signal, old, other, path: comparisonPath(old, other), change: readQuery().get("change"), start: Number(readQuery().get("start")) || 0 });
     this.head = h("section", { class: "card", "aria-label": "Verdict" }, loading());
     this.list = h("section", { class: "card", id: "differences", "aria-label": "Rows that differ", hidden: true });
     replace(main, h("p", { class: "crumb" }, h("a", { href: `#/compare/${encodeURIComponent(old)}` }, `← Comparisons of ${old}`)), this.head, this.list);
@@ -68,6 +70,7 @@ class ComparisonPage {
 
   show(change, start = 0) {
     Object.assign(this, { change, start });
+    writeQuery({ change, start });
     this.read().catch((error) => this.signal.aborted || toast(error.message, "bad"));
   }
 

@@ -35,7 +35,7 @@ export function loading() {
   return h("p", { class: "empty loading", role: "status" }, "Loading…");
 }
 
-const MARKS = { running: "●", waiting: "◐", succeeded: "✓", failed: "✗", cancelled: "⊘", committed: "✓", passed: "✓", undecided: "?", pending: "○", rejected: "✗", rolled_back: "↺", undone: "↺", blocked: "⊘", refused: "⊘", shadow: "◌", unknown: "?", finished: "✓", paused: "‖", interrupted: "‖" };
+const MARKS = { running: "●", waiting: "◐", succeeded: "✓", failed: "✗", cancelled: "⊘", committed: "✓", passed: "✓", undecided: "?", pending: "○", rejected: "✗", rolled_back: "↺", blamed: "↺", undone: "↺", blocked: "⊘", refused: "⊘", shadow: "◌", unknown: "?", finished: "✓", paused: "‖", interrupted: "‖" };
 const STATUS_NAMES = { rolled_back: "rolled back", shadow: "would be blocked", unknown: "outcome unknown" };
 
 export function badge(status) {

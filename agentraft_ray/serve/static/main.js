@@ -1,7 +1,7 @@
 // The application shell: routing, sign-in, the theme and keyboard shortcuts. Each page receives a
 // signal that aborts its work when the user leaves it.
 
-import { findToken, get, isEvaluation, Problem, session } from "./api.js";
+import { findToken, get, isEvaluation, isLost, pause, Problem, session } from "./api.js";
 import { auditPage } from "./audit.js";
 import { batchesPage, batchPage } from "./batches.js";
 import { breakersPage, revealBreakers } from "./boards.js";
@@ -14,6 +14,8 @@ import { resultPage } from "./result.js";
 import { runPage } from "./run.js";
 import { runsPage } from "./runs.js";
 
+const RETRY_MS = 3000;
+
 const main = document.getElementById("main");
 const link = document.getElementById("link");
 let shown = null;
@@ -21,6 +23,8 @@ let isSigningIn = false;
 
 async function show() {
   shown?.abort();
+  // A dialog is about the page that has opened it.
+  for (const dialog of document.querySelectorAll("dialog")) dialog.close("");
   shown = new AbortController();
   const { signal } = shown;
   const [route, query] = location.hash.split("?");
@@ -48,6 +52,9 @@ async function show() {
   } catch (error) {
     if (signal.aborted || error.status === 401) return; // `signIn` shows the page again.
     replace(main, h("section", { class: "card" }, h("h1", {}, "Error"), h("p", { role: "alert" }, error.message), h("p", {}, h("a", { href: "#/" }, "← Runs"))));
+    if (!isLost(error)) return;
+    await pause(RETRY_MS, signal);
+    if (!signal.aborted) show();
   }
 }
 

@@ -13,6 +13,7 @@ const UNDO_POLL_MS = 30;
 const IDLE_MS = 15 * 60_000; // An unattended tab stops claiming.
 const CHECKS_PER_POLL = 3;
 const QUEUE_ITEMS = 20;
+const SUMMARY_CHARS = 200;
 const SKIPPED_SHOWN = 8;
 const ARROWS = { ArrowRight: "s", ArrowLeft: "p" };
 const DONE = { accept: "accepted", reject: "rejected", answer: "answered", release: "released" };
@@ -34,7 +35,7 @@ const list = (query) => get(`/v1/review?${new URLSearchParams(Object.entries(que
 
 function summaryOf(entry) {
   const { wait, text, disputed, finding } = entry;
-  if (wait.culprit) return `Has this happened? ${partsOf(wait.question).call}`;
+  if (wait.culprit) return partsOf(wait.question).call;
   const dispute = wait.cause === "disagreement" && (text || disputed.map(fieldName).join(", "));
   return dispute || `${wait.node || wait.step}: ${finding || wait.question || subjectOf(entry)}`;
 }
@@ -84,6 +85,7 @@ class Inbox {
     this.status = h("span", { class: "dim meta grow", role: "status" });
     this.problem = h("p", { class: "notice", role: "alert", hidden: true });
     this.nextStep = h("p", { class: "notice", hidden: true });
+    this.missed = h("div", { class: "reminders", id: "missed" });
     this.reminders = h("div", { class: "reminders" });
     this.queue = h("aside", { class: "card queue", "aria-label": "Queue" });
     this.stage = new Stage(this, { aliases: ARROWS, reserved: ["n", "r"] });
@@ -92,7 +94,7 @@ class Inbox {
     const order = h("button", { type: "button", id: "by-score", class: "chip", "aria-pressed": String(isByScore), onclick: () => this.select({ order: isByScore ? "" : "score" }) }, "most suspect first");
     replace(main, h("div", { class: "filters inbox-filters" }, h("h1", {}, "Review"), this.chips, order, search("batch"), search("pipeline")),
       h("div", { class: "row last-decision" }, fromRun && h("a", { href: runLink(fromRun) }, `← ${fromRun}`), this.status, this.author),
-      this.problem, this.nextStep, this.reminders, h("div", { class: "inbox" }, this.stage.element, this.queue));
+      this.problem, this.nextStep, this.missed, this.reminders, h("div", { class: "inbox" }, this.stage.element, this.queue));
     document.title = "Review · AgentRaft";
     for (const name of ["keydown", "pointermove", "pointerdown"]) window.addEventListener(name, () => { this.usedAt = performance.now(); }, { capture: true, signal });
     window.addEventListener("pagehide", () => this.release(), { signal });
@@ -161,7 +163,7 @@ class Inbox {
       const { is_held: isHeld } = await send(`${waitPath(card.wait)}/claim`, { session: TAB });
       if (card !== this.card || isHeld === this.isHeld) return;
       this.isHeld = isHeld;
-      card.warn(isHeld ? "" : "Another reviewer has this item open. The first decision applies.");
+      card.warn(isHeld ? "" : `Another reviewer has this item open.${card.item.has_approvers ? "" : " The first decision applies."}`);
     } catch (error) {
       if (isGone(error)) card.end(error.message); // Otherwise, the next poll tries again.
     }
@@ -204,13 +206,21 @@ class Inbox {
     undo?.setAttribute("disabled", "");
     await this.work(async () => {
       const check = hasEntries ? await card.form.validate() : null;
+      // The server recognizes a repeated request, so its first response tells what became of the decision.
+      const keepsTrying = () => {
+        card.warn("The server does not respond, so your decision may not be saved yet. Keep this page open: it tries again until it knows.");
+        return !this.signal.aborted;
+      };
       let done;
       try {
         // The item comes last, so that it stays on the screen if a request fails.
         for (const other of others) {
-          await send(waitPath(other), body).then(() => { this.decided += 1; }, (error) => { if (!isGone(error)) throw error; });
+          await send(waitPath(other), body, { keepsTrying }).then(() => { this.decided += 1; }, (error) => {
+            if (!isGone(error)) throw error;
+            this.reportMissed(other, error);
+          });
         }
-        done = await send(waitPath(wait), { ...body, ...entered, undoable: !this.fromRun && !others.length });
+        done = await send(waitPath(wait), { ...body, ...entered, undoable: !this.fromRun && !others.length }, { keepsTrying });
       } catch (error) {
         if (!isGone(error)) throw error;
         return card.end(error.message);
@@ -229,10 +239,18 @@ class Inbox {
       notice(this.nextStep, done.next_step);
       if (this.fromRun) toast(`${result} ${done.next_step}`);
       card.hasEnded = !done.missing;
-      this.setAside();
+      this.release();
       await this.advance();
     });
     undo?.removeAttribute("disabled");
+  }
+
+  // The notice stays until it is dismissed, because the other reviewer's answer may contradict this one.
+  reportMissed(wait, error) {
+    const line = h("p", { class: "notice row warning", role: "alert" },
+      h("span", { class: "grow" }, "Your answer does not apply to ", h("a", { href: runLink(wait.run_id) }, partsOf(wait.question).call), `. It was settled before: ${error.message}`),
+      h("button", { type: "button", class: "plain", onclick: () => line.remove() }, "Dismiss"));
+    this.missed.append(line);
   }
 
   undoButton({ item, wait }, draft, seconds) {
@@ -320,15 +338,15 @@ class Inbox {
     this.queue.hidden = !entries.length;
     replace(this.queue, h("div", { class: "row" }, h("h2", { class: "grow" }, "Queue ", h("span", { class: "dim" }, number(this.total))), this.skipped.length > 0 && keyButton("p", "Previous", () => this.rewind(-1), { class: "plain" })),
       entries.map((entry) => h("button", { type: "button", class: "queued", "data-key": entry.wait.id, "aria-current": String(entry.wait.id === this.card?.wait.id), onclick: () => this.work(() => this.open(entry.wait)) },
-        h("strong", {}, titleOf(entry)), !entry.disputed.length && causeBadge(entry.wait.cause),
+        h("strong", {}, titleOf(entry)), entry.wait.culprit ? h("span", { class: "badge is-waiting" }, "has this happened?") : !entry.disputed.length && causeBadge(entry.wait.cause),
         entry.proposed.length > 0 && h("span", { class: "proposed" }, `Decided by ${entry.proposed.map(({ by }) => (by === session.me.name ? "you" : by)).join(", ")}`),
         this.filter.order === "score" && entry.score !== null && h("span", { class: "dim" }, `score ${entry.score.toFixed(2)}`),
-        h("span", { class: "dim" }, summaryOf(entry).slice(0, 100)))),
+        h("span", { class: `dim${entry.wait.culprit ? " is-whole" : ""}` }, summaryOf(entry).slice(0, SUMMARY_CHARS)))),
       next && h("p", { class: "dim meta" }, "More items follow."));
     const cleared = this.stage.element.querySelector("#cleared");
     if (!cleared) return;
     replace(cleared, h("h2", {}, this.total ? "No further items for you" : Object.values(this.filter).some(Boolean) ? "No items match these filters" : "Nothing needs review"),
-      h("p", {}, this.total ? "The remaining items were skipped, or are with other reviewers." : "New items appear here automatically."),
+      h("p", {}, this.total ? "The remaining items were skipped, or are for other reviewers." : "New items appear here automatically."),
       this.total > 0 && this.skipped.length > 0 && keyButton("s", "Start from the top", () => this.rewind(0), { id: "restart" }));
   }
 

@@ -248,7 +248,7 @@ class RunPage {
   async fork(step = this.run.steps_shown.find(({ status }) => status !== "committed" && status !== "pending")?.name) {
     const names = this.run.steps_shown.map((one) => one.name);
     const select = h("select", { name: "step" }, names.map((name) => h("option", { value: name, selected: name === step }, name)));
-    const values = await ask("Fork this run", [
+    const values = await ask(`Fork ${this.runId}`, [
       h("p", {}, "The new run reuses the outputs before the step that you choose, and continues from that step. This run does not change."),
       field("First step to run again", select),
       field("ID of the new run", h("input", { type: "text", name: "run_id", pattern: "[A-Za-z0-9._\\-]{1,128}", placeholder: "random" })),
@@ -257,7 +257,7 @@ class RunPage {
     if (!values) return;
     try {
       const forked = await post(`${this.path}/fork`, { step: values.step, undone: undoneIn(values), ...(values.run_id ? { run_id: values.run_id } : {}) });
-      toast(forked.is_driven ? `${forked.run_id} is running` : `${forked.run_id} was created. Resume it to start it.`);
+      toast(forked.is_driven ? `${forked.run_id} is running` : `${forked.run_id} was created. It starts when a program resumes it, or a server that has its pipeline.`);
       location.hash = `#/run/${forked.run_id}`;
     } catch (error) {
       toast(error.message, "bad");
@@ -296,8 +296,8 @@ class RunPage {
   }
 
   async cancel() {
-    const values = await ask("Cancel this run?", [h("p", {}, "No more steps will run. Committed outputs are kept, and effects are not undone. You can retry or fork the run later.")],
-      { yes: "Cancel the run", danger: true });
+    const values = await ask(`Cancel ${this.runId}?`, [h("p", {}, "No more steps will run. Committed outputs are kept, and effects are not undone. You can retry or fork the run later.")],
+      { yes: "Cancel the run", no: "Back", danger: true });
     if (!values) return;
     try {
       const done = await post(`${this.path}/cancel`);

@@ -91,18 +91,27 @@ function activity(signal) {
 
 async function submit(pipelines) {
   const select = h("select", { name: "pipeline" }, pipelines.map((one) => h("option", { value: one.name }, one.name)));
+  const inputs = h("textarea", { name: "inputs", rows: 3, placeholder: "{}", oninput: () => inputs.setCustomValidity(jsonProblem(inputs.value)) });
   const values = await ask("New run", [
     field("Pipeline", select),
     field("Goal", h("textarea", { name: "goal", rows: 3, required: true, autofocus: true })),
-    field("Inputs, as JSON", h("textarea", { name: "inputs", rows: 3, placeholder: "{}" })),
+    field("Inputs, as JSON", inputs),
   ], { yes: "Run" });
   if (!values) return;
   try {
-    const inputs = values.inputs.trim() ? JSON.parse(values.inputs) : {};
-    const { run_id: runId } = await post("/v1/runs", { pipeline: values.pipeline, goal: values.goal, inputs });
+    const { run_id: runId } = await post("/v1/runs", { pipeline: values.pipeline, goal: values.goal, inputs: JSON.parse(values.inputs.trim() || "{}") });
     location.hash = `#/run/${runId}`;
   } catch (error) {
-    toast(error instanceof SyntaxError ? `The inputs are not valid JSON: ${error.message}` : error.message, "bad");
+    toast(error.message, "bad");
+  }
+}
+
+function jsonProblem(text) {
+  try {
+    JSON.parse(text.trim() || "{}");
+    return "";
+  } catch (error) {
+    return `The inputs are not valid JSON: ${error.message}`;
   }
 }
 
@@ -167,6 +176,8 @@ class RunList {
     this.changed.clear();
     this.unlisted.clear();
     this.news.hidden = true;
+    this.isComplete = false;
+    this.draw();
     const page = await this.read(null);
     if (generation !== this.generation) return;
     this.hasMissedChanges ||= page === null;
@@ -220,6 +231,7 @@ class RunList {
       this.runs.push(run);
     }
     this.next = page.next;
+    this.isComplete = page.next === null;
     this.draw();
   }
 
@@ -365,7 +377,7 @@ class RunList {
     }
     this.view.setAttribute("aria-busy", String(this.loading !== null));
     this.empty.hidden = this.runs.length > 0;
-    this.empty.textContent = "No matching runs.";
+    this.empty.textContent = this.isComplete ? "No matching runs." : "Searching…";
     if (last >= this.runs.length - AHEAD_ROWS) this.more();
   }
 

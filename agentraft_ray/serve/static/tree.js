@@ -10,9 +10,10 @@ const MAX_INDENT = 10;
 const MAX_IDLE_SHARE = 0.05;
 const MIN_IDLE_S = 1;
 const SEARCH_DELAY_MS = 200;
-const SEARCHED_CALLS = 500; // of each attempt
+const SEARCHED_CALLS = 500; // in one request
+const SEARCHED_RUNS = 200;
 const ORDINARY = new Set(["succeeded", "committed"]);
-const PROBLEMS = new Set(["failed", "rejected", "rolled_back", "undecided", "blocked", "refused", "shadow", "unknown"]);
+const PROBLEMS = new Set(["failed", "rejected", "rolled_back", "blamed", "undecided", "blocked", "refused", "shadow", "unknown"]);
 
 const flatten = (nodes) => nodes.flatMap((node) => [node, ...flatten(node.children)]);
 const lineageOf = (node) => (node ? [node, ...lineageOf(node.parent)] : []);
@@ -105,7 +106,7 @@ export class TreeCard {
     this.list.classList.toggle("is-free", this.steps.every(({ cost }) => !cost.tokens && cost.usd === 0));
     this.problems.textContent = count(problems.length, "problem");
     this.problems.hidden = !problems.length && this.problems.ariaPressed !== "true";
-    const omitted = [[this.tree.omitted_steps, "further step"], [this.tree.omitted_calls, "further call"]].filter(([size]) => size);
+    const omitted = [[this.tree.omitted_steps, "further step"], [this.tree.omitted_calls, "further call"], [this.found && this.unreadChildren.length, "unsearched child run"]].filter(([size]) => size);
     replace(this.omitted, omitted.length > 0 && `Not shown: ${omitted.map((part) => count(...part)).join(" and ")}. Use agentraft show --transcript.`);
     return this.details.show(selected, this.run);
   }
@@ -196,19 +197,35 @@ export class TreeCard {
 
   // The tree has no prompts or results, so a search reads the transcript of each attempt.
   async find(query) {
+    this.list.ariaBusy = "true";
+    if (query) await this.readChildTrees();
     const found = new Set();
     const transcripts = new Map();
     for (const node of query ? this.nodes : []) {
       if (`${node.name} ${node.summary}`.toLowerCase().includes(query)) found.add(node.key);
       if (["step", "attempt", "agent", "verdict"].includes(node.kind)) continue;
-      const attempt = JSON.stringify([node.runId, node.step, node.attempt]);
-      if (!transcripts.has(attempt)) transcripts.set(attempt, await readTranscript(node, 0, SEARCHED_CALLS, this.signal));
+      const start = node.first_call - (node.first_call % SEARCHED_CALLS);
+      const attempt = JSON.stringify([node.runId, node.step, node.attempt, start]);
+      if (!transcripts.has(attempt)) transcripts.set(attempt, await readTranscript(node, start, SEARCHED_CALLS, this.signal));
       if (query !== this.search.value.toLowerCase()) return;
-      const call = transcripts.get(attempt).calls[node.first_call];
+      const call = transcripts.get(attempt).calls[node.first_call - start];
       if (call && matches(call, query)) found.add(node.key);
     }
     this.found = query ? found : null;
+    this.list.ariaBusy = null;
     await this.draw();
+  }
+
+  get unreadChildren() {
+    return this.nodes.map((node) => node.child_run_id).filter((runId) => runId && !this.childTrees.has(runId));
+  }
+
+  // The calls of a graph's nodes are in child runs, which are otherwise read when they are opened.
+  async readChildTrees() {
+    for (let [runId] = this.unreadChildren; runId && this.childTrees.size < SEARCHED_RUNS; [runId] = this.unreadChildren) {
+      this.childTrees.set(runId, await get(`${pathOf(runId)}/tree`, this.signal));
+      this.link();
+    }
   }
 }
 

@@ -60,6 +60,8 @@ def test_batch_rows_are_sorted_filtered_and_reviewed(
     page.wait_for_text("1 to 3 of 3")
     page.click("#select-1")
     page.click("#select-all")
+    page.click("#select-1")
+    page.wait_for_text("3 selected")
     page.click("#retry")
     page.click(CONFIRM)
     page.wait_for_text("0 selected")

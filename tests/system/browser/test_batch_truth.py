@@ -144,6 +144,24 @@ def test_page_and_status_name_an_outage_and_mark_estimates(
     assert "No row has failed or waits" not in text
 
 
+def test_no_row_runs_without_a_process(page: Page, serve: Callable[..., Threaded]) -> None:
+    threaded, bank = serve(drives=False), Bank()
+    store = threaded.server.services.client.store
+
+    async def interrupt() -> None:
+        async with coordinator_of(Step("pay", bank.pay), store=store) as shop:
+            running = await bank.start(batch_of(shop, tickets(ROWS), max_concurrency=2))
+            running.cancel()
+            await asyncio.wait([running])
+            bank.opened.set()
+
+    threaded.run(interrupt())
+    page.driver.get(f"{threaded.server.address.link}#/batch/tickets")
+    page.wait_for_text("Rows remain, and no process is running this batch.")
+    page.wait_for_text("2 interrupted")
+    assert "partial_input" not in page.js("return document.body.innerText")
+
+
 def test_page_has_the_words_of_the_command_line() -> None:
     script = (Path(agentraft_ray.__file__).parent / "serve/static/batches.js").read_text()
     assert {*BOTTLENECK_TEXTS} == {*get_args(Bottleneck)}

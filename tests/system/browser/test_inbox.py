@@ -150,6 +150,27 @@ def test_item_passes_to_the_second_approver(page: Page, serve: Callable[..., Thr
     assert threaded.run(client.reviews.claim_next("bob")).row_id == "100"
 
 
+def test_approvers_are_offered_the_items_that_lack_their_approval(
+    page: Page, serve: Callable[..., Threaded]
+) -> None:
+    threaded = serve(pipelines=PIPELINES, approvers="2")  # As from an environment variable.
+    client = threaded.server.services.client
+    threaded.run(run_tickets(client, ["approval"] * 3))
+    held = threaded.run(client.reviews.claim_next("bob"))
+    open_inbox(page, threaded)
+    item = {"id": ""}
+    for _ in range(2):
+        item = shown(page, item["id"])
+        press(page, "a")
+    page.wait_for_text("No further items for you")
+    threaded.run(client.reviews.claim("bob", held.wait, release=True))
+    assert shown(page)["id"] == held.wait.id
+    press(page, "a")
+    page.wait_for_text("3 decided")
+    page.driver.refresh()
+    page.wait_for_text("No further items for you")
+
+
 def test_typed_text_survives_errors(page: Page, serve: Callable[..., Threaded]) -> None:
     threaded = serve(pipelines=PIPELINES)
     client = threaded.server.services.client

@@ -11,6 +11,11 @@ from tests.agents.langgraph.nodes.graphs import Model
 
 CONTAINS = "return document.querySelector(arguments[0])?.innerText.includes(arguments[1])"
 
+NODES = "[...document.querySelectorAll('.tree-row[data-kind=node]')]"
+TOKENS = f"""return String({NODES}.map((row) => parseInt(row.querySelector('.tokens').innerText)))
+    === String(arguments[0])"""
+FOUND = f"return String({NODES}.map((row) => row.dataset.name)) === String(arguments[0])"
+
 
 def test_nodes_appear_as_steps(page, serve):
     model = Model()
@@ -27,10 +32,15 @@ def test_nodes_appear_as_steps(page, serve):
         client = threaded.server.services.client
         [wait] = threaded.run(client.view("a")).child_waits
         threaded.run(client.decide(Decision(wait.run_id, wait.id, "accept", by="reviewer")))
-        page.until(CONTAINS, "[data-kind=node][data-status=rolled_back]", "c#1")
+        page.until(CONTAINS, "[data-kind=node][data-status=blamed]", "a#1")
+        page.until(CONTAINS, "[data-name='c#1'][data-status=rejected]", "blames a#1")
+        page.until(CONTAINS, ".log", "blames graph/a#1")
+        page.until(TOKENS, [100] * 5)
         page.click("[data-kind=node][data-name='c#1'] .toggle")
         page.until(CONTAINS, "[data-kind=verdict][data-name*=traces_back]", "Say good.")
         page.screenshot("nodes")
+        page.driver.find_element("id", "search").send_keys("ttttt")
+        page.until(FOUND, ["a#1", "a#1"])
         page.click("a.review")
         page.until(CONTAINS, "main", "graph/b#1: ")
     finally:

@@ -7,6 +7,7 @@ import pytest
 pytest.importorskip("selenium")
 
 from agentraft_ray import Pipeline, StepContext
+from agentraft_ray.client import Decision
 from tests.core.worker.helpers import HttpError
 from tests.system.browser.conftest import Page, Threaded
 from tests.system.browser.test_inbox import open_inbox, press, shown
@@ -80,3 +81,89 @@ def test_yes_takes_the_result_of_its_own_item(page: Page, serve: Callable[..., T
     threaded.run(threaded.server.status("first", "succeeded"))
     assert "PAY-4711" in threaded.run(threaded.server.client.get("/v1/runs/first/result")).text
     page.wait_for_text("What did the service return?")
+
+
+def open_questions(page: Page, serve: Callable[..., Threaded], *run_ids: str) -> Threaded:
+    threaded = serve(pipelines={"payables": f"{__name__}:payables"}, undo_s=0)
+    for run_id in run_ids:
+        task = {"pipeline": "payables", "goal": "Pay the invoice", "run_id": run_id}
+        threaded.run(threaded.server.client.post("/v1/runs", json=task))
+        threaded.run(threaded.server.until(run_id, lambda run: run["waits"]))
+    open_inbox(page, threaded)
+    shown(page)
+    return threaded
+
+
+def test_clerk_learns_of_a_colleagues_answer(page: Page, serve: Callable[..., Threaded]) -> None:
+    threaded = open_questions(page, serve, "rent", "power")
+    queued = page.until("return document.querySelector('.queued .is-whole')")
+    assert queued.text == "transfer (invoice: rent)"
+    page.click(".same-cause [name=all]")
+    client = threaded.server.services.client
+    [wait] = threaded.run(client.waits("power"))
+    threaded.run(client.decide(Decision("power", wait.id, "answer", "no", by="bob")))
+    page.click("button.answer[value=yes]")
+    notice = page.until("return document.getElementById('missed').innerText")
+    assert "does not apply to transfer (invoice: power)" in notice
+    assert "by bob" in notice
+    for run_id in ("rent", "power"):
+        threaded.run(threaded.server.status(run_id, "succeeded"))
+    assert (REQUESTS.count("rent"), REQUESTS.count("power")) == (1, 2)
+    assert all("409" in entry["message"] for entry in page.driver.get_log("browser"))
+
+
+def test_page_finds_out_that_a_lost_decision_was_saved(
+    page: Page, serve: Callable[..., Threaded]
+) -> None:
+    threaded = open_questions(page, serve, "water")
+    page.js(
+        """const send = fetch;
+        window.isLosing = true;
+        window.fetch = async (...request) => {
+          const response = await send(...request);
+          if (isLosing && request[1]?.body?.includes('"answer"')) throw new TypeError("lost");
+          return response;
+        };"""
+    )
+    page.click("button.answer[value=yes]")
+    page.wait_for_text("may not be saved yet")
+    threaded.run(threaded.server.status("water", "succeeded"))
+    page.js("isLosing = false")
+    page.wait_for_text("1 decided")
+    assert REQUESTS.count("water") == 1
+
+
+def test_dialog_names_its_run_and_closes_with_its_page(
+    page: Page, serve: Callable[..., Threaded]
+) -> None:
+    threaded = open_questions(page, serve, "gas", "phone")
+    for run_id in ("gas", "phone"):
+        page.js("location.hash = arguments[0]", f"#/run/{run_id}")
+        page.until("return document.querySelector('h1')?.innerText === arguments[0]", run_id)
+    page.click("#cancel")
+    page.wait_for_text("Cancel phone?")
+    page.driver.back()
+    page.until("return document.querySelector('h1')?.innerText === 'gas'")
+    page.until("return !document.querySelector('dialog')")
+    assert threaded.run(threaded.server.services.client.view("phone")).status == "waiting"
+
+
+def test_list_is_empty_only_after_its_search(page: Page, serve: Callable[..., Threaded]) -> None:
+    open_questions(page, serve, "tax")
+    page.js(
+        """const send = fetch;
+        const turn = new Promise((resolve) => { window.respond = resolve; });
+        window.fetch = async (path, options) => {
+          if (path.startsWith("/v1/runs?")) await turn;
+          return send(path, options);
+        };
+        location.hash = "#/?text=nothing";"""
+    )
+    page.wait_for_text("Searching…")
+    page.js("respond()")
+    page.wait_for_text("No matching runs.")
+    page.click("#submit")
+    page.until("return document.querySelector('dialog [name=goal]')").send_keys("Pay")
+    page.driver.find_element("name", "inputs").send_keys("{")
+    page.click("dialog [type=submit]")
+    assert page.js("return document.querySelector('dialog[open] [name=goal]').value") == "Pay"
