@@ -171,3 +171,13 @@ async def test_waves_equal_single_rows(seed, server, tmp_path, monkeypatch):
         if in_waves.get(path) != alone.get(path)
     ]
     assert not differences, "\n".join(f"{it}"[:300] for it in differences[:12])
+
+
+async def test_plan_names_the_steps_that_use_waves():
+    steps = [
+        Step("read", llm("Read {text}", model="openai:gpt-4o", api_key="key")),
+        Step("count", lambda ctx: 1),
+    ]
+    async with wrap(Pipeline(steps), store="memory") as coordinator:
+        plan = await coordinator.batch(ROWS, name="b").aio.plan()
+    assert "Steps that run in waves: read\n" in f"{plan}\n"

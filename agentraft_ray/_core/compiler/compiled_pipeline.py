@@ -294,6 +294,12 @@ class CompiledPipeline:
         is_prompt, is_judged = self._model_uses[command.step % self.plan.width]
         return command.is_batch and (is_prompt or (is_judged and type(command) is Verify))
 
+    @property
+    def wave_steps(self) -> tuple[str, ...]:
+        """The names of the steps whose requests, or whose verdicts, form waves in a batch."""
+        uses = zip(self.pipeline.block, self._model_uses, strict=True)
+        return tuple(step.name for step, kinds in uses if any(kinds))
+
     @cached_property
     def _model_uses(self) -> tuple[tuple[bool, bool], ...]:
         return tuple(

@@ -180,8 +180,12 @@ class Diagnosis:
         if self._is_plan_worse and not (harmful and helps):
             harmful = list(self.plan)
         useful = [name for name in self.plan if name not in harmful]
+        advice = "Add these arguments to the steps:"
+        # Reviews lower the share of right rows, so a target is judged by its own line.
+        if self.confirmed is not None and self.confirmed.gain.low <= 0 and self.target is None:
+            advice = "These arguments may help, but their gain is not confirmed:"
         for title, names in (
-            ("Add these arguments to the steps:", useful),
+            (advice, useful),
             ("Do not add these arguments, because they have made the results worse:", harmful),
         ):
             if names:

@@ -319,10 +319,11 @@ def _forecast_prices(
     is_priced = all(cost.usd is not None for cost in costs)
     found = [fmean(cost.usd_at_least for cost in costs) if is_priced else price(own)]
     found += map(price, others)
-    if None in found:
-        model = names[found.index(None)]
+    if unpriced := [name for name, usd in zip(names, found, strict=True) if usd is None]:
+        model = unpriced[0]
         raise InvalidConfig(
-            f"A diagnosis needs the price of each model, got none for {model!r}. Pass "
+            "A diagnosis needs the price of each model, got none for "
+            f"{' and '.join(map(repr, dict.fromkeys(unpriced)))}. Pass "
             f"wrap(prices={{{model!r}: Price(input=..., output=...)}}), or --price "
             f"{model}.input=USD --price {model}.output=USD. For models that you host, only the "
             "ratio of the prices matters."

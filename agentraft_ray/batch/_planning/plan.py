@@ -88,6 +88,7 @@ class BatchPlan:
         skipped: The files of the input that were not read.
         jobs: With `provider_jobs`, sentences that say which requests go into jobs, and why the
             others do not. Further sentences say what happens to the jobs that are open.
+        waves: The steps whose requests or verdicts are grouped into waves, which take less CPU.
         stops: The reasons why the plan is rejected, by the value of `allow` that accepts each.
         forecast: The expected cost of the new rows that start, or None if none starts. It excludes
             the rows in `again` and `checked`.
@@ -136,6 +137,7 @@ class BatchPlan:
     store_bytes: int | None = None
     store_warning: str = ""
     superseded_bytes: int = 0
+    waves: tuple[str, ...] = ()
 
     def to_dict(self) -> dict[str, Any]:
         """Return the plan as plain data for JSON."""
@@ -254,6 +256,8 @@ class BatchPlan:
             names = [f"{name!r} in {count:,}" for name, count in self.effects.items()]
             rows += [f"With effects: {', '.join(map(repr, self.with_effects_ids))}"]
             rows += [f"Effects: {', '.join(names[:_MAX_LISTED])}"]
+        if self.waves:
+            rows += [f"Steps that run in waves: {', '.join(self.waves)}"]
         lines = [self.summary, *self.jobs, *self._forecast_lines(), *self.warnings(), *rows]
         return "\n".join([*lines, *_stop_texts(self.stops)])
 

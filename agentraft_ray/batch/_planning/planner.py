@@ -325,12 +325,14 @@ class Planner:
 
     async def plan(self) -> BatchPlan:
         """Classify the rows, without changing the batch."""
+        waves = () if self._request.compiled is None else self._request.compiled.wave_steps
         if self._stream is not None:
             store = await self._store_forecast(await user_threads.run(self._stream.estimate_tasks))
             return BatchPlan(
                 new=self._stream.total,
                 skipped=self._skipped,
                 jobs=self._jobs(),
+                waves=waves,
                 forecast=self._forecaster.without_rows(self._stream.total),
                 store_bytes=store.size_bytes,
                 store_warning=store.warning,
@@ -368,6 +370,7 @@ class Planner:
             skipped=self._skipped,
             dropped_columns=tuple(sorted(self._dropped_columns)),
             jobs=self._jobs(),
+            waves=waves,
             stops=stops,
             forecast=await self._forecast(),
             store_bytes=store.size_bytes,

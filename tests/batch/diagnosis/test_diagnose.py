@@ -179,6 +179,14 @@ async def test_lines_that_lose_right_rows_are_not_advised(target: float | None) 
     assert "Not advised for s1: strong, because the known answers" in str(found)
 
 
+async def test_lines_without_a_confirmed_gain_are_not_advised() -> None:
+    async with finished(Sums(1, errors={1: 0.3}), 60) as (_, batch):
+        found = await batch.diagnose(**MODELS, sample=3)
+    assert "No gain is confirmed" in str(found)
+    assert "Add these arguments" not in str(found)
+    assert "may help, but their gain is not confirmed" in str(found)
+
+
 async def test_loss_that_only_labels_show_is_reported() -> None:
     async with finished(WorseStrongModel(1), 40, has_answers=False) as (coordinator, batch):
         audit = Audit(coordinator, "sums")
@@ -420,6 +428,10 @@ async def test_invalid_arguments_are_rejected_before_anything_is_paid() -> None:
             ({"strong": SECOND}, "must be two different models"),
             ({"second": OWN}, "the second model must differ from its own model"),
             ({"strong": "openai:unknown"}, "got none for 'openai:unknown'"),
+            (
+                {"second": "openai:x", "strong": "openai:y"},
+                "got none for 'openai:x' and 'openai:y'",
+            ),
             ({"strong": "large"}, "model must be 'provider:name'"),
             ({"strong": "anthropic:large"}, "got none for|must be a dict by provider"),
             ({"sample": 200}, "at least 40 finished rows, got 30. .* --sample 0"),
