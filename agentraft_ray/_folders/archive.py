@@ -11,7 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 from agentraft_ray._folders.entries import TreeEntry
-from agentraft_ray._folders.line_ends import LineEnds
+from agentraft_ray._folders.git_settings import GitSettings
 from agentraft_ray._folders.rules import Rules
 
 # Small files compress better together, and reading one file expands only its chunk.
@@ -30,14 +30,14 @@ class _Place(NamedTuple):
 class _Stored(msgspec.Struct, array_like=True):
     """The stored form. `listing` is the compressed rules, paths and places.
 
-    `umasks` and `converted` are the compressed attributes of `Archive`, or b"" if they are empty.
+    `umasks` and `git` are the compressed attributes of `Archive`, or b"" if they are empty.
     """
 
     digest: bytes
     listing: bytes
     chunks: list[bytes]
     umasks: bytes = b""
-    converted: bytes = b""
+    git: bytes = b""
 
 
 def _pack(value: object) -> bytes:
@@ -68,13 +68,12 @@ class Archive(Mapping[str, TreeEntry]):
         entries: Iterable[tuple[str, TreeEntry]],
         rules: Rules,
         umasks: Mapping[str, int],
-        line_ends: LineEnds | None,
+        git: GitSettings,
     ) -> Archive:
         """Compress entries, which must be sorted by path."""
         digest = hashlib.sha256()
         paths = []
         places = []
-        converted = []
         chunks: list[bytes] = []
         pending = bytearray()
         for path, entry in entries:
@@ -82,8 +81,6 @@ class Archive(Mapping[str, TreeEntry]):
             places.append(_Place(entry.mode, len(chunks), len(pending), len(entry.data)))
             digest.update(b"%s\0%s %d\0" % (paths[-1], entry.mode.encode(), len(entry.data)))
             digest.update(entry.data)
-            if line_ends is not None and line_ends.is_converted(path, entry.data):
-                converted.append(paths[-1])
             pending += entry.data
             if len(pending) >= _CHUNK_BYTES:
                 chunks.append(zstd.compress(pending))
@@ -91,7 +88,8 @@ class Archive(Mapping[str, TreeEntry]):
         chunks.append(zstd.compress(pending))
         listing = zstd.compress(msgspec.msgpack.encode([rules, paths, places]))
         private = {os.fsencode(path): umask for path, umask in sorted(umasks.items())}
-        return cls(_Stored(digest.digest(), listing, chunks, _pack(private), _pack(converted)))
+        settings = b"" if git == GitSettings(prefix=rules.prefix) else _pack(git)
+        return cls(_Stored(digest.digest(), listing, chunks, _pack(private), settings))
 
     @property
     def umasks(self) -> dict[str, int]:
@@ -107,12 +105,11 @@ class Archive(Mapping[str, TreeEntry]):
         return {os.fsdecode(path): umask for path, umask in private.items()}
 
     @property
-    def converted(self) -> set[str]:
-        """The files whose CRLF line ends Git reads as LF. They do not count in `digest`."""
-        if not self._stored.converted:
-            return set()
-        paths = msgspec.msgpack.decode(zstd.decompress(self._stored.converted), type=list[bytes])
-        return set(map(os.fsdecode, paths))
+    def git(self) -> GitSettings:
+        """The settings of the repository around the directory. They do not count in `digest`."""
+        if not self._stored.git:
+            return GitSettings(prefix=self.rules.prefix)
+        return msgspec.msgpack.decode(zstd.decompress(self._stored.git), type=GitSettings)
 
     @classmethod
     def decode(cls, data: bytes) -> Archive:

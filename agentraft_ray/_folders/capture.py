@@ -21,7 +21,7 @@ from agentraft_ray._folders.entries import (
     parents,
     read_entry,
 )
-from agentraft_ray._folders.line_ends import LineEnds
+from agentraft_ray._folders.git_settings import GitSettings
 from agentraft_ray._folders.repository import Repository, read_gitignore
 from agentraft_ray._folders.rules import Rules, in_any_case, parse_patterns
 from agentraft_ray.errors import InvalidFile
@@ -37,9 +37,9 @@ def capture(root: Path, ignore: Sequence[str], max_files: int, max_bytes: int) -
     try:
         repository = Repository.around(root)
         paths = _Listing(root, rules, repository).list_paths()
-        line_ends = None if repository is None else LineEnds(root, repository)
+        git = GitSettings() if repository is None else GitSettings.read(repository, root, paths)
         umasks = _read_umasks(root, paths)
-        return Archive.create(_read_entries(root, paths), rules, umasks, line_ends)
+        return Archive.create(_read_entries(root, paths), rules, umasks, git)
     except OSError as error:
         path = os.path.relpath(error.filename or root, root)
         raise InvalidFile(

@@ -10,9 +10,18 @@ import re
 import string
 import zlib
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from agentraft_ray._folders.changes import as_text
-from agentraft_ray._folders.entries import DIRECTORY, LINK, TreeEntry, is_file, plain_digest
+from agentraft_ray._folders.conversion import Conversion
+from agentraft_ray._folders.entries import (
+    DIRECTORY,
+    EXECUTABLE,
+    LINK,
+    TreeEntry,
+    is_file,
+    plain_digest,
+)
 
 _CONTEXT_LINES = 3
 _BINARY_LINE_BYTES = 52
@@ -20,18 +29,20 @@ _LENGTH_LETTERS = string.ascii_uppercase + string.ascii_lowercase
 _MAX_COMPARED_LINES = 10_000  # difflib is quadratic, so a longer part is replaced as a whole.
 
 
+class Target(NamedTuple):
+    """The way in which `git apply` reads the patch of one path."""
+
+    hash_name: str
+    conversion: Conversion
+
+
 def diff_lines(
-    path: str,
-    old: TreeEntry | None,
-    new: TreeEntry | None,
-    *,
-    is_patch: bool = False,
-    is_converted: bool = False,
+    path: str, old: TreeEntry | None, new: TreeEntry | None, target: Target | None = None
 ) -> Iterator[str]:
     """Yield the diff of one path. A line that starts with "#" stands for a directory.
 
-    Unless the diff `is_patch`, such a line also stands for a file that is not UTF-8 text.
-    `is_converted` tells that Git reads the CRLF line ends of the old file as LF.
+    With a `target`, the diff is a patch. Otherwise it is for a reader, and such a line also stands
+    for a file that is not UTF-8 text.
     """
     if TreeEntry(DIRECTORY) in (old, new):
         verb = "new" if new == TreeEntry(DIRECTORY) else "deleted"
@@ -39,10 +50,10 @@ def diff_lines(
     old = old if is_file(old) else None
     new = new if is_file(new) else None
     if old and new and (old.mode == LINK) != (new.mode == LINK):
-        yield from diff_lines(path, old, None, is_patch=is_patch, is_converted=is_converted)
-        yield from diff_lines(path, None, new, is_patch=is_patch)
+        yield from diff_lines(path, old, None, target)
+        yield from diff_lines(path, None, new, target)
     elif old or new:
-        yield from _diff_file(path, old, new, is_patch=is_patch, is_converted=is_converted)
+        yield from _patch_file(path, old, new, target) if target else _show_file(path, old, new)
 
 
 def note_line(path: str, note: str) -> str:
@@ -57,46 +68,87 @@ def describe_entry(entry: TreeEntry | None) -> str:
     return f"{len(entry.data):,} bytes, mode {entry.mode}, digest {plain_digest(entry).hex()[:12]}"
 
 
-def _diff_file(
-    path: str, old: TreeEntry | None, new: TreeEntry | None, *, is_patch: bool, is_converted: bool
-) -> Iterator[str]:
+def rejecting_lines(path: str, cause: str) -> str:
+    """Return lines for which `git apply` prints a cause, and rejects the whole patch.
+
+    Git quotes a hunk that has no file. The note keeps that hunk apart from the previous file.
+    """
+    message = f"{_quote(path)} has no patch, because {cause}. Use Folder.apply_to()."
+    return f"{note_line(path, 'no patch')}@@ -0,0 +0,0 @@ {message}\n"
+
+
+def _show_file(path: str, old: TreeEntry | None, new: TreeEntry | None) -> Iterator[str]:
     before = as_text(old.data) if old else ""
     after = as_text(new.data) if new else ""
-    if (before is None or after is None) and not is_patch:
+    if before is None or after is None:
         yield note_line(path, f"binary, from {describe_entry(old)} to {describe_entry(new)}")
+    else:
+        yield from _header(path, old, new)
+        yield from _text_patch(path, old and before, new and after, _CONTEXT_LINES)
+
+
+def _patch_file(
+    path: str, old: TreeEntry | None, new: TreeEntry | None, target: Target
+) -> Iterator[str]:
+    """Yield the patch of a file. Git converts the old file before it applies the patch."""
+    modes = {entry.mode for entry in (old, new) if entry}
+    conversion = Conversion() if LINK in modes else target.conversion
+    try:
+        old_data, new_data = (conversion.decode(it.data if it else b"") for it in (old, new))
+    except ValueError as error:
+        yield rejecting_lines(path, str(error))
+        yield from _show_file(path, old, new)
         return
-    old_name = _quote(f"a/{path}")
-    new_name = _quote(f"b/{path}")
-    yield f"diff --git {old_name} {new_name}\n"
+    yield from _header(path, old, new)
+    stored = conversion.normalize(old_data)
+    written = conversion.content_to_write(new_data)
+    before, after = as_text(old_data), as_text(new_data)
+    # Git LFS leaves content that is not a pointer as it is, so the patch needs no LFS object.
+    is_pointer = conversion.is_lfs and stored != old_data
+    # After a change of the mode alone, Git would write the file with converted line ends.
+    lacks_hunk = before == after and stored != written
+    old_id = _blob_id(old and stored, target.hash_name)
+    new_id = _blob_id(new and written, target.hash_name)
+    mode = f" {old.mode}" if old and new and old.mode == new.mode else ""
+    index = f"index {old_id}..{new_id}{mode}\n"
+    if before is None or after is None or is_pointer or lacks_hunk:
+        yield index
+        yield "GIT binary patch\n"
+        yield from _literal(written)
+        yield from _literal(stored)  # This is for `git apply --reverse`.
+        return
+    if mode == f" {EXECUTABLE}":  # Git takes the mode from this line if core.fileMode is false.
+        yield index
+    # Git converts the line ends of the whole file, unless it finds a CRLF in the patch.
+    is_mixed = any(0 < text.count("\r\n") < text.count("\n") for text in (before, after))
+    context = len(before) if is_mixed and conversion.text != "no" else _CONTEXT_LINES
+    yield from _text_patch(path, old and before, new and after, context)
+
+
+def _header(path: str, old: TreeEntry | None, new: TreeEntry | None) -> Iterator[str]:
+    yield f"diff --git {_quote(f'a/{path}')} {_quote(f'b/{path}')}\n"
     if old and new and old.mode != new.mode:
         yield f"old mode {old.mode}\nnew mode {new.mode}\n"
     elif old and not new:
         yield f"deleted file mode {old.mode}\n"
     elif new and not old:
         yield f"new file mode {new.mode}\n"
-    if before is None or after is None:
-        if old and is_converted:  # Git compares the id of the file after that conversion.
-            old = TreeEntry(old.mode, old.data.replace(b"\r\n", b"\n"))
-        yield from _binary_patch(old, new)
-    elif before != after:
-        end = "\t\n" if " " in path else "\n"  # The tab marks the end of the name.
-        yield f"--- {old_name}{end}" if old else "--- /dev/null\n"
-        yield f"+++ {new_name}{end}" if new else "+++ /dev/null\n"
-        for line in _hunks(_split_lines(before), _split_lines(after)):
-            yield line if line.endswith("\n") else f"{line}\n\\ No newline at end of file\n"
 
 
-def unappliable_lines(path: str) -> str:
-    """Return a placeholder for an unreadable file. It makes `git apply` reject the patch."""
-    names = _quote(f"a/{path}"), _quote(f"b/{path}")
-    return "diff --git {0} {1}\nindex 0..1\nBinary files {0} and {1} differ\n".format(*names)
+def _text_patch(path: str, before: str | None, after: str | None, context: int) -> Iterator[str]:
+    """Yield the hunks between two texts. None stands for a missing file."""
+    if (before or "") == (after or ""):
+        return
+    end = "\t\n" if " " in path else "\n"  # The tab marks the end of the name.
+    yield "--- /dev/null\n" if before is None else f"--- {_quote(f'a/{path}')}{end}"
+    yield "+++ /dev/null\n" if after is None else f"+++ {_quote(f'b/{path}')}{end}"
+    for line in _hunks(_split_lines(before or ""), _split_lines(after or ""), context):
+        yield line if line.endswith("\n") else f"{line}\n\\ No newline at end of file\n"
 
 
-def _binary_patch(old: TreeEntry | None, new: TreeEntry | None) -> Iterator[str]:
-    """Yield the new content as `git diff --binary` does, for a repository with SHA-1."""
-    yield f"index {_blob_id(old)}..{_blob_id(new)}\n"
-    content = new.data if new else b""
-    yield f"GIT binary patch\nliteral {len(content)}\n"
+def _literal(content: bytes) -> Iterator[str]:
+    """Yield content as `git diff --binary` does."""
+    yield f"literal {len(content)}\n"
     packed = zlib.compress(content)
     for start in range(0, len(packed), _BINARY_LINE_BYTES):
         part = packed[start : start + _BINARY_LINE_BYTES]
@@ -104,11 +156,12 @@ def _binary_patch(old: TreeEntry | None, new: TreeEntry | None) -> Iterator[str]
     yield "\n"
 
 
-def _blob_id(entry: TreeEntry | None) -> str:
-    if entry is None:
-        return "0" * 40
-    blob = b"blob %d\0%s" % (len(entry.data), entry.data)
-    return hashlib.sha1(blob, usedforsecurity=False).hexdigest()
+def _blob_id(data: bytes | None, hash_name: str) -> str:
+    digest = hashlib.new(hash_name, usedforsecurity=False)
+    if data is None:
+        return "00" * digest.digest_size
+    digest.update(b"blob %d\0%s" % (len(data), data))
+    return digest.hexdigest()
 
 
 def _split_lines(text: str) -> list[str]:
@@ -144,8 +197,8 @@ def count_equal(first: Sequence[str], second: Sequence[str]) -> int:
     return next(differences, min(len(first), len(second)))
 
 
-def _hunks(before: list[str], after: list[str]) -> Iterator[str]:
-    for group in _Matcher(before, after).get_grouped_opcodes(_CONTEXT_LINES):
+def _hunks(before: list[str], after: list[str], context: int) -> Iterator[str]:
+    for group in _Matcher(before, after).get_grouped_opcodes(context):
         first, last = group[0], group[-1]
         yield f"@@ -{_range(first[1], last[2])} +{_range(first[3], last[4])} @@\n"
         for tag, old_start, old_end, new_start, new_end in group:

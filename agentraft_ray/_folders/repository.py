@@ -1,4 +1,4 @@
-"""The index and the ignore rules of a Git repository.
+"""The index, the ignore rules and the settings of a Git repository.
 
 Git itself never runs, because a repository's configuration can name programs for it to start.
 """
@@ -14,7 +14,7 @@ import struct
 from collections.abc import Callable
 from functools import cached_property
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO, TYPE_CHECKING, Literal
 
 from agentraft_ray._folders.rules import parse_patterns
 from agentraft_ray._util.extras import importing_extra
@@ -22,6 +22,8 @@ from agentraft_ray.errors import InvalidFile
 
 if TYPE_CHECKING:
     from dulwich.config import ConfigFile, StackedConfig
+
+_TRUE = (b"true", b"yes", b"on", b"1")
 
 
 class Repository:
@@ -52,17 +54,44 @@ class Repository:
     @property
     def ignores_case(self) -> bool:
         """True if `core.ignoreCase` is set, which makes ignore patterns case-insensitive."""
-        with contextlib.suppress(ValueError):
-            return bool(self._config.get_boolean((b"core",), b"ignorecase", False))
-        return False
+        return self._setting(b"core", b"ignorecase").lower() in _TRUE
 
     @property
-    def has_autocrlf(self) -> bool:
-        """True if `core.autocrlf` converts the line ends of text files without attributes."""
+    def autocrlf(self) -> Literal["true", "false", "input"]:
+        """The value of `core.autocrlf`, which applies to files without attributes."""
+        value = self._setting(b"core", b"autocrlf").lower()
+        if value == b"input":
+            return "input"
+        return "true" if value in _TRUE else "false"
+
+    @property
+    def has_crlf(self) -> bool:
+        """True if `core.eol` gives text files CRLF line ends."""
+        return self._setting(b"core", b"eol").lower() == b"crlf"
+
+    @property
+    def hash_name(self) -> str:
+        """The hash function of the object ids."""
+        return "sha256" if self._setting(b"extensions", b"objectformat") == b"sha256" else "sha1"
+
+    @property
+    def filters(self) -> list[bytes]:
+        """The names of the filters for which a program is configured."""
+        names = {
+            section[1]
+            for config in self._config.backends
+            for section in config.sections()
+            if section[0].lower() == b"filter" and len(section) == 2
+            for key, value in config.items(section)
+            if key.lower() in (b"clean", b"smudge", b"process") and value
+        }
+        return sorted(names)
+
+    def _setting(self, section: bytes, name: bytes) -> bytes:
         try:
-            return bool(self._config.get_boolean((b"core",), b"autocrlf", False))
-        except ValueError:
-            return self._config.get((b"core",), b"autocrlf").lower() == b"input"
+            return self._config.get((section,), name)
+        except KeyError:
+            return b""
 
     @cached_property
     def attribute_files(self) -> tuple[Path, Path]:
@@ -88,12 +117,9 @@ class Repository:
         from dulwich.index import UnsupportedIndexFormat, read_index  # noqa: PLC0415
         from dulwich.object_format import get_object_format  # noqa: PLC0415
 
-        hash_name = b"sha1"
-        with contextlib.suppress(KeyError):
-            hash_name = self._config.get((b"extensions",), b"objectformat")
         index = self._git_dir / "index"
         try:
-            hashes = get_object_format(hash_name.decode())
+            hashes = get_object_format(self.hash_name)
             with index.open("rb") as file:
                 names = [entry.name for entry in read_index(file, hashes)]
                 link = _read_extension(file, b"link")

@@ -9,6 +9,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self, final
 
+import msgspec
+
 from agentraft_ray._folders.applying import apply_changes
 from agentraft_ray._folders.archive import Archive
 from agentraft_ray._folders.bases import Base, restored_base
@@ -20,7 +22,14 @@ from agentraft_ray._folders.changes import (
     pack_changes,
     unpack_changes,
 )
-from agentraft_ray._folders.diff import describe_entry, diff_lines, note_line, unappliable_lines
+from agentraft_ray._folders.conversion import Conversion
+from agentraft_ray._folders.diff import (
+    Target,
+    describe_entry,
+    diff_lines,
+    note_line,
+    rejecting_lines,
+)
 from agentraft_ray._folders.entries import (
     DIRECTORY,
     Changes,
@@ -31,8 +40,9 @@ from agentraft_ray._folders.entries import (
     printable,
     remove_tree,
 )
+from agentraft_ray._folders.git_settings import PatchFormat
 from agentraft_ray._folders.rules import Rules, as_relative_patterns
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.errors import FileUnavailable, InvalidConfig
 
 _MAX_NAMED_PATHS = 100
 
@@ -68,6 +78,8 @@ class Folder:
     _unpacked: dict[str, PathChange] | None = None
     _touched: tuple[str, ...] = ()  # The paths that the latest step has changed.
     _steps: tuple[str, ...] = ()  # The steps that have edited it, in order.
+    _format = b""  # The encoded `PatchFormat` of the changes, if a step has made any.
+    _description = ""
 
     def __init__(
         self,
@@ -105,6 +117,14 @@ class Folder:
         """The sorted paths of the files and links that differ from the captured directory."""
         return [path for path, it in self._changes.items() if is_file(it.old) or is_file(it.new)]
 
+    @property
+    def description(self) -> str:
+        """The answers of the steps that have changed it, in order, for a commit or a pull request.
+
+        No check reads this text, and it does not count in `digest`.
+        """
+        return self._description
+
     def paths(self) -> list[str]:
         """Return the sorted paths of all files and links.
 
@@ -135,7 +155,8 @@ class Folder:
         """Return all changes since the capture, in the format of `git diff --binary`.
 
         As in Git, the paths start at the top of the repository. A new or deleted directory has one
-        line that starts with "#", which `git apply` skips.
+        line that starts with "#", which `git apply` skips. If a file can have no patch, for
+        example because of a filter, `git apply` prints the cause and changes nothing.
         """
         return "".join(_patch(self))
 
@@ -303,12 +324,15 @@ def entries_of(folder: Folder) -> FolderEntries:
     return FolderEntries(folder._base.open(), folder._changes)
 
 
-def with_changes(folder: Folder, changes: Changes, step: str) -> Folder:
+def with_changes(folder: Folder, changes: Changes, step: str, answer: str = "") -> Folder:
     """Return the folder that a step has made from another. This may block."""
     latest = {path: change.new for path, change in folder._changes.items()} | changes
     result = with_path_changes(folder, compare(folder._base.open(), latest))
     result._touched = tuple(sorted(changes))
     result._steps = (*folder._steps, step)
+    if changes:
+        result._format = msgspec.msgpack.encode(_find_format(result))
+        result._description = f"{folder._description}\n\n{answer}".strip()
     return result
 
 
@@ -331,6 +355,7 @@ def as_captured(folder: Folder) -> Folder:
     """Return a folder without the changes of any step."""
     result = with_path_changes(folder, {})
     result._touched = result._steps = ()
+    result._format, result._description = b"", ""
     return result
 
 
@@ -352,7 +377,7 @@ def stored_folder(folder: Folder) -> list[Any]:
 
     The data has the folder's digests, a reference to the captured files, the old and new content of
     each changed path, the paths of the latest step, the names of its steps, and the path of the
-    capture.
+    capture. After a change, it also has the format of the patch and the description.
     """
     return _stored_form(folder, folder._base.stored_reference())
 
@@ -367,12 +392,13 @@ def _stored_form(folder: Folder, reference: list[Any]) -> list[Any]:
         [os.fsencode(path) for path in folder._touched],
         list(folder._steps),
         os.fsencode(folder._original),
+        *((folder._format, folder._description) if folder._format else ()),
     ]
 
 
 def restored_folder(stored: list[Any]) -> Folder:
     """Return the folder for a result of `stored_folder`, without unpacking it."""
-    digest, base_digest, base_id, reference, packed, touched, steps, original, *_ = stored
+    digest, base_digest, base_id, reference, packed, touched, steps, original, *more = stored
     folder = object.__new__(Folder)
     folder._digest = digest
     folder._base_digest = base_digest
@@ -381,11 +407,13 @@ def restored_folder(stored: list[Any]) -> Folder:
     folder._touched = tuple(map(os.fsdecode, touched))
     folder._steps = tuple(steps)
     folder._original = os.fsdecode(original)
+    if more:
+        folder._format, folder._description, *_ = more
     return folder
 
 
 def describe(folder: Folder) -> str:
-    """Return the text that judges, reviewers and exports receive. This never reads the base."""
+    """Return the text that judges and reviewers receive. This never reads the base."""
     if not folder._steps:
         return f"A folder without changes ({folder.digest[:12]})."
     touched = [printable(path) for path in folder._touched[:_MAX_NAMED_PATHS]]
@@ -402,20 +430,29 @@ def show_changes(folder: Folder) -> str:
     return "".join(line for path in folder._changes for line in diff_path(folder, path))
 
 
+def _find_format(folder: Folder) -> PatchFormat:
+    changes = {path: change.new for path, change in folder._changes.items()}
+    return folder._base.open().git.patch_format(changes)
+
+
 def _patch(folder: Folder) -> Iterator[str]:
-    base = folder._base.open() if folder._changes and folder._base.is_readable else None
-    prefix = "" if base is None else os.fsdecode(base.rules.prefix)
-    converted = set() if base is None else base.converted
+    """Yield the lines of a patch. Only the old content of a large or binary file needs the base."""
+    form = PatchFormat()
+    if folder._format:
+        form = msgspec.msgpack.decode(folder._format, type=PatchFormat)
+    elif folder._changes:
+        with contextlib.suppress(FileUnavailable):
+            form = _find_format(folder)
     for path, change in folder._changes.items():
-        if base is not None:
-            old = base.get(path)
-            yield from diff_lines(
-                prefix + path, old, change.new, is_patch=True, is_converted=path in converted
-            )
-        elif change.old_digest:
-            yield unappliable_lines(path)
+        name = os.fsdecode(form.prefix) + path
+        try:
+            old = folder._base.open()[path] if change.old_digest else change.old
+        except FileUnavailable:
+            yield rejecting_lines(name, "the captured files are unavailable")
+            yield from diff_path(folder, path)
         else:
-            yield from diff_lines(path, change.old, change.new, is_patch=True)
+            conversion = form.conversions.get(os.fsencode(path), Conversion())
+            yield from diff_lines(name, old, change.new, Target(form.hash_name, conversion))
 
 
 def diff_path(folder: Folder, path: str) -> Iterator[str]:
