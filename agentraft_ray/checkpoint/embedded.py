@@ -38,6 +38,7 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from agentraft_ray._files.private_files import FILE_UMASK, private_folder, sync_folder
+from agentraft_ray._util.memory import total_memory_bytes
 from agentraft_ray._util.stored_format import FORMAT, other_format
 from agentraft_ray.checkpoint._append_only_file import truncate_incomplete
 from agentraft_ray.checkpoint.directories import data_directory
@@ -57,10 +58,6 @@ _WRITER = re.compile(rb"(redis|valkey)-ver.(\d+)\.(\d+)", re.DOTALL)
 _MAX_WRITER_BYTES = 64
 # Valkey reads Redis snapshots up to this version. Redis reads no Valkey snapshots.
 _LAST_COMMON_FORMAT = (7, 2)
-_CGROUP_LIMITS = (
-    Path("/sys/fs/cgroup/memory.max"),
-    Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"),
-)
 # The server removes a partial write before it exits, so a full disk can have some space left.
 _FULL_DISK_BYTES = 16_000_000
 _MEMORY_VARIABLE = "AGENTRAFT_EMBEDDED_MEMORY_MB"
@@ -163,12 +160,7 @@ def max_memory_bytes() -> int:
                 f"{text!r}."
             )
         return int(text) * 1_000_000
-    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
-    for file in _CGROUP_LIMITS:
-        # The controller is absent, or the limit is "max".
-        with contextlib.suppress(OSError, ValueError):
-            limits.append(int(file.read_text()))
-    return min(limits) // 2
+    return total_memory_bytes() // 2
 
 
 def full_disk(directory: Path) -> str:

@@ -21,6 +21,7 @@ from agentraft_ray._folders.running.sandbox import (
     Mount,
     can_overlay,
     home_directory,
+    memory_paths,
     sandbox_command,
     visible_paths,
 )
@@ -217,6 +218,7 @@ def _run(
                 timeout_s=timeout_s,
                 is_over=is_over,
                 pass_fds=[status.fileno()],
+                memory_paths=memory_paths(mounts),
             )
         finally:
             status.seek(0)

@@ -13,9 +13,13 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
 
+from agentraft_ray._folders.running.usage import describe_excess
+
 _KEPT_BYTES = 32 * 1024  # at each end of the output
 _READ_BYTES = 1024**2  # the largest pipe that Linux allows by default
 _POLL_S = 0.02
+_MEASURE_S = 0.1
+_KILLED = 128 + signal.SIGKILL  # the exit code that a shell reports
 _MAX_RESCUED_LINES = 20
 _COLORS = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
@@ -32,10 +36,12 @@ def run_process(
     is_over: Callable[[], bool],
     stdin: int = subprocess.DEVNULL,
     pass_fds: Sequence[int] = (),
+    memory_paths: Sequence[Path] = (),
 ) -> tuple[int | None, str]:
     """Return the exit code of a process and both ends of its output.
 
     The code is None if the process was killed, after `timeout_s` or once `is_over` returned True.
+    A process that exceeds a limit of `describe_excess` is killed too, and has the code 137.
     """
     process = subprocess.Popen(  # noqa: S603
         words,
@@ -50,10 +56,16 @@ def run_process(
     assert process.stdout is not None
     output = _Output(process.stdout.fileno())
     until = time.monotonic() + timeout_s
+    next_measurement = time.monotonic() + _MEASURE_S
+    excess = ""
     with process:
         try:
             # Poll the process instead of its output, because a child may keep the pipe open.
             while (code := process.poll()) is None and time.monotonic() < until and not is_over():
+                if time.monotonic() >= next_measurement:
+                    if excess := describe_excess(process.pid, memory_paths):
+                        break
+                    next_measurement = time.monotonic() + _MEASURE_S
                 if not output.read(_POLL_S):
                     with contextlib.suppress(subprocess.TimeoutExpired):
                         process.wait(_POLL_S)
@@ -61,6 +73,8 @@ def run_process(
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
         output.read(0)
+    if excess:
+        return _KILLED, f"{output.text()}\n{excess}".lstrip("\n")
     return code, output.text()
 
 

@@ -107,6 +107,15 @@ def sandbox_command(
     return [*words, "--remount-ro", "/", "--chdir", str(directory), "--"]
 
 
+def memory_paths(mounts: Iterable[Mount]) -> list[Path]:
+    """Return one path for each file system of a sandbox that keeps its files in memory."""
+    kinds = {mount.target: mount.kind for mount in mounts}
+    # The writes to all overlays go to one file system.
+    overlays = [target for target, kind in kinds.items() if kind == "--tmp-overlay"]
+    empty = [target for target, kind in kinds.items() if kind == "--tmpfs"]
+    return [Path("/dev"), *empty, *overlays[:1]]
+
+
 def home_directory() -> Path:
     """Return the path of the user's home directory, which is empty in the sandbox."""
     home = Path(os.path.expanduser("~"))

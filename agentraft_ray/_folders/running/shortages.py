@@ -1,10 +1,11 @@
-"""The messages with which a command reports that it lacks disk space, write access or a network."""
+"""The messages of a command that lacks disk space, memory, write access or a network."""
 
 import re
 import shutil
 import tempfile
 from typing import NamedTuple
 
+from agentraft_ray._folders.running.usage import EXCESS
 from agentraft_ray._folders.value import Folder, entries_of
 
 _MIN_FREE_BYTES = 64 * 1024**2
@@ -27,6 +28,11 @@ DISK = Shortage(
 )
 _SHORTAGES = (
     DISK,
+    Shortage(
+        "memory",
+        EXCESS,
+        "Let it start fewer processes or write fewer temporary files, or use a larger node.",
+    ),
     Shortage(
         "write access",
         r"(?i:read-only file system)|\bEROFS\b",

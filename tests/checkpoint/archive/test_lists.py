@@ -102,8 +102,7 @@ def test_embedded_memory_limit_follows_cgroup_or_environment(
     (tmp_path / "limited").write_text("600000000\n")
     (tmp_path / "unlimited").write_text("max\n")
     monkeypatch.setattr(
-        embedded,
-        "_CGROUP_LIMITS",
+        "agentraft_ray._util.memory._CGROUP_LIMITS",
         (tmp_path / "limited", tmp_path / "unlimited", tmp_path / "missing"),
     )
     words = list(embedded.settings(tmp_path, tmp_path / "socket"))
