@@ -86,6 +86,7 @@ LONG_TESTS = (
     "tests/batch/diagnosis/test_diagnose.py::test_diagnosis_continues_after_a_kill",
     "tests/benchmarks/versions/test_verdicts.py::test_sample_of_the_histories",
     "tests/examples/test_addresses.py::test_blame_escalates_to_the_next_model",
+    "tests/folders/running/test_real_tools.py",
     "tests/project/docs/test_graph_tutorial.py",
     "tests/system/browser/test_inbox.py::test_two_reviewers_clear_a_mixed_batch_by_keyboard",
     "tests/system/browser/test_service.py",

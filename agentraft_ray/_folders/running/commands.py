@@ -12,8 +12,8 @@ from pathlib import Path
 
 from agentraft_ray._folders.running.access import Access, Words, checked_command
 from agentraft_ray._folders.running.confined import granted_paths, run_confined
-from agentraft_ray._folders.running.processes import FAILURE_LINE
 from agentraft_ray._folders.running.sandbox import find_sandbox_problem
+from agentraft_ray._folders.running.summary import summarize
 from agentraft_ray._folders.running.toolchains import find_program
 from agentraft_ray._folders.running.unconfined import (
     find_import_problem,
@@ -27,7 +27,6 @@ from agentraft_ray.errors import InvalidConfig, NonRetryableError
 SETUP_TIMEOUT_S = 600.0
 
 _PROBE_TIMEOUT_S = 30.0
-_MAX_SUMMARY_CHARS = 1_500  # It must fit into a hint.
 _MIN_SECRET_CHARS = 8  # A shorter value would also match ordinary text.
 
 
@@ -93,7 +92,7 @@ def run_setup(
     result = run_in(copy, setup, access, timeout_s=SETUP_TIMEOUT_S, is_over=is_over, is_setup=True)
     if result.code == 0:
         return ""
-    return f"The setup {describe_end(setup, result, SETUP_TIMEOUT_S)}\n{summary(result)}"
+    return f"The setup {describe_end(setup, result, SETUP_TIMEOUT_S)}\n{summarize(result.output)}"
 
 
 def checked_setup(setup: Words, access: Access) -> tuple[str, ...]:
@@ -211,14 +210,3 @@ def describe_end(command: Sequence[str], result: CommandResult, timeout_s: float
     # The directory of the program differs between nodes, and tells a model nothing.
     program = os.path.basename(command[0]) if os.path.isabs(command[0]) else command[0]
     return f"`{shlex.join([program, *command[1:]])[:200]}` {end}."
-
-
-def summary(result: CommandResult) -> str:
-    """Return the start and the end of an output, and the first failures between them."""
-    text = result.output.strip()
-    if len(text) <= _MAX_SUMMARY_CHARS:
-        return text
-    head, share = _MAX_SUMMARY_CHARS // 5, _MAX_SUMMARY_CHARS * 2 // 5
-    failures = "\n".join(dict.fromkeys(re.findall(FAILURE_LINE, text[head:-share])))[:share]
-    tail = text[head + len(failures) - _MAX_SUMMARY_CHARS :]
-    return "\n[...]\n".join(filter(None, [text[:head], failures, tail]))

@@ -1,9 +1,11 @@
 """The files of a folder that a command names as its script or as its settings."""
 
+import json
 import os
 import re
 import shlex
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import pairwise
 
 # These programs run the program or the script that one of their arguments names.
@@ -15,6 +17,7 @@ _LAUNCHER_ARGUMENT = re.compile(r"-.*|run|\w+=.*|[\d.]+[smh]?")
 _OPTIONS_WITH_VALUE = "-W -X -o -eo -euo -r --require --import --with --group --extra".split()
 _SYNTAX_CHECKS = ("--check", "-n")  # The script that follows is the subject of the check.
 _SHELL_SEPARATOR = re.compile(r"[;&|(){}]+|do|then|else|if")
+_SHELL_SCRIPT = re.compile(r"#!.*\b(ba|da|z)?sh\b")
 _SETTINGS_OPTION = re.compile(r"--[\w-]*(conf|rc|settings|setup|require|project)[\w-]*")
 _SETTINGS_NAME = re.compile(r".*(conf.*|rc|\.(ini|cfg|toml|json|ya?ml))")
 
@@ -36,6 +39,27 @@ def find_named_files(command: Sequence[str], find_file: Callable[[str], str | No
     named = [*_list_scripts(words, find), *_list_settings(words), *_list_tests(words)]
     named += _list_unittest_modules(words)
     return set[str]().union(*map(find, named))
+
+
+def find_settings(command: Sequence[str], find_file: Callable[[str], str | None]) -> set[str]:
+    """Return only the settings that a command names. See `find_named_files` for the arguments."""
+    return set(filter(None, map(find_file, _list_settings(list(_split_words(command))))))
+
+
+def list_inner_commands(command: Sequence[str], texts: Mapping[str, str]) -> list[list[str]]:
+    """Return the commands in a command's shell scripts, and in the scripts that it gives to npm.
+
+    Args:
+        command: The program and its arguments.
+        texts: The content of the command's named files and of package.json, by path.
+    """
+    lines = [it for path, it in texts.items() if path.endswith(".sh") or _SHELL_SCRIPT.match(it)]
+    words = {*_split_words(command), *_split_words(["sh", "-c", "\n".join(lines)])}
+    if not words.isdisjoint(("npm", "pnpm", "yarn")):
+        with suppress(ValueError, KeyError, TypeError, AttributeError):  # The file is invalid.
+            scripts = json.loads(texts["package.json"])["scripts"]
+            lines += [str(line) for name, line in scripts.items() if name in words]
+    return [["sh", "-c", line] for line in lines]
 
 
 def unittest_patterns(command: Sequence[str]) -> list[str]:

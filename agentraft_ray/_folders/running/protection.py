@@ -17,6 +17,8 @@ from agentraft_ray._folders.rules import matching_paths
 from agentraft_ray._folders.running.dependencies import find_dependencies
 from agentraft_ray._folders.running.named_files import (
     find_named_files,
+    find_settings,
+    list_inner_commands,
     unittest_patterns,
     uses_make,
 )
@@ -69,8 +71,8 @@ def find_protected_changes(
     candidates = sorted({*before.changed, *after.changed})
     changed = [path for path in candidates if old.get(path) != new.get(path)]
     protecting, allowing = _split(patterns)
-    named = _named_files(command, old, str(original_path(after)))
-    runner_files = [*_RUNNER_FILES, *(_MAKEFILES if uses_make(command) else ())]
+    named, has_make = _named_files(command, old, str(original_path(after)))
+    runner_files = [*_RUNNER_FILES, *(_MAKEFILES if has_make else ())]
     guarded = changed if protecting else [path for path in changed if is_file(old.get(path))]
     protecting = protecting or _usual_tests(old, changed, command)
     found = {*matching_paths(protecting, guarded), *matching_paths(runner_files, changed)}
@@ -138,15 +140,24 @@ def _is_link(entry: TreeEntry | None) -> bool:
 
 def _named_files(
     command: Sequence[str], entries: Mapping[str, TreeEntry], original: str
-) -> set[str]:
-    """Return the command's scripts and settings, except files that also list dependencies."""
+) -> tuple[set[str], bool]:
+    """Return the command's scripts and settings, and whether it runs `make`.
+
+    Files that also list dependencies are left out.
+    """
 
     def find_file(word: str) -> str | None:
         path = os.path.relpath(os.path.join(original, word), original)
         return path if is_file(entries.get(path)) else None
 
     named = find_named_files(command, find_file)
-    return {path for path in named if os.path.basename(path) not in _SETTINGS_READERS}
+    readable = [path for path in (*named, "package.json") if path in entries]
+    texts = {path: entries[path].data.decode(errors="replace") for path in readable}
+    inner = list_inner_commands(command, texts)
+    # A program that a script starts may be the subject of its test, so that stays editable.
+    named = named.union(*(find_settings(each, find_file) for each in inner))
+    own = {path for path in named if os.path.basename(path) not in _SETTINGS_READERS}
+    return own, any(map(uses_make, [command, *inner]))
 
 
 def _shadowing_modules(

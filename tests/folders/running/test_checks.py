@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -587,3 +588,41 @@ async def test_an_earlier_step_must_not_delete_a_test_of_unittest(repo: Path) ->
     first = Step("tidy", writes({"testcalc.py": None}), max_retries=0)
     fix = Step("fix", writes({"new": ""}), verifier=CommandVerifier(["true"], sandbox=False))
     assert "must not be deleted" in (await run(repo, first, fix)).error
+
+
+@pytest.mark.parametrize("command", [["./ci"], ["bash", "ci"], ["sh", "-c", "true || npm test"]])
+async def test_settings_that_a_script_names_are_protected(repo: Path, command: list[str]) -> None:
+    line = "true || make && true || pytest -c ci.ini && true || python calc.py"
+    package = f'{{"scripts": {{"test": "{line}", "lint": "lint --config lint.ini"}}}}'
+    files = {"ci": f"#!/bin/sh\n# It's a check.\n{line}\n", "package.json": package}
+    write(repo, files | {"ci.ini": "", "lint.ini": "", "Makefile": ""})
+    check = CommandVerifier(command, sandbox=False)
+    edit = dict.fromkeys(["calc.py", "ci.ini", "lint.ini", "Makefile"], "# edited")
+    assert "must not change: ['Makefile', 'ci.ini']" in await hint_for(repo, check, edit)
+
+
+@pytest.mark.parametrize(
+    ("runner", "start"), [("pytest", "= FAILURES ="), ("unittest", "FAIL: test_x (")]
+)
+async def test_hint_starts_with_the_failure(repo: Path, runner: str, start: str) -> None:
+    passing = "".join(f"    def test_{number}(self): pass\n" for number in range(400))
+    failing = "    def test_x(self):\n" + "".join(
+        f"        a{n} = 'long body'\n" for n in range(90)
+    )
+    test = (
+        f"import unittest\nclass T(unittest.TestCase):\n{passing}{failing}        assert 6 == 5\n"
+    )
+    write(repo, {"test_calc.py": test})
+    command = ["env", "PYTEST_DISABLE_PLUGIN_AUTOLOAD=1", PYTHON, "-m", runner]
+    hint = await hint_for(repo, CommandVerifier(command, sandbox=False), {"calc.py": WORSE})
+    _, first, *lines = hint.splitlines()
+    assert start in first
+    assert "assert 6 == 5" in hint
+    assert "....." not in hint
+    assert all(re.fullmatch(r" +a\d+ = 'long body'", line) for line in lines if "body" in line)
+
+
+async def test_hint_keeps_a_cause_that_precedes_the_failure(repo: Path) -> None:
+    write(repo, {"run.sh": "echo 'a.go:3: undefined: b'; echo 'FAIL calc [build failed]'; false"})
+    hint = await hint_for(repo, CommandVerifier(["sh", "run.sh"], sandbox=False), {"new": ""})
+    assert hint.endswith("FAIL calc [build failed]\n[earlier output]\na.go:3: undefined: b")

@@ -106,8 +106,9 @@ async def test_hint_has_the_command_both_ends_and_each_failure_once(repo: Path) 
     write(repo, {"output": "\n".join(["first", *passed, "FAIL a", "FAIL a", *passed, "last"])})
     check = CommandVerifier(["/bin/sh", "-c", "cat output; false"], sandbox=False)
     hint = await hint_for(repo, check, {"new": ""})
-    assert hint.startswith("`sh -c 'cat output; false'` exited with 1.\nfirst\n")
-    assert (hint.count("FAIL a"), hint[-4:]) == (1, "last")
+    assert hint.startswith("`sh -c 'cat output; false'` exited with 1.\nFAIL a\n")
+    assert hint.count("FAIL a") == 1
+    assert hint.endswith("last\n[earlier output]\nfirst")
 
 
 async def test_unconfined_command_uses_the_original_environment(repo: Path) -> None:
