@@ -458,6 +458,8 @@ def _document(result: RunResult) -> dict[str, Any]:
 def _print_result(printer: Printer, result: RunResult) -> None:
     if result.success and isinstance(result.output, Folder):
         print_diff(show_changes(result.output), is_exact=False)
+        if result.output.description:
+            printer.note(result.output.description)
     elif result.success:
         output = output_as_json(result.output)
         printer.line(

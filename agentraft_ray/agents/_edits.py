@@ -17,14 +17,22 @@ from agentraft_ray._core.worker.journal.asking import ask_to_continue
 from agentraft_ray._core.worker.journal.files import FileJournal, describe_large_changes
 from agentraft_ray._core.worker.step_journal import journal_of
 from agentraft_ray._folders.running.access import Access, Words
-from agentraft_ray._folders.running.commands import checked_setup, find_problems, prepare
+from agentraft_ray._folders.running.commands import (
+    CommandResult,
+    checked_setup,
+    find_problems,
+    prepare,
+)
 from agentraft_ray._folders.value import Folder, changes_size, contains_edits, with_changes
 from agentraft_ray._folders.working_copy import WorkingCopy
 from agentraft_ray._util.blocking import is_async, runtime_threads
 from agentraft_ray._util.signatures import declare_return_type
-from agentraft_ray._values.content import folders_in
+from agentraft_ray._values.content import folders_in, render
+from agentraft_ray._values.instances import is_data_class
 from agentraft_ray.errors import InvalidConfig, InvalidFile, NonRetryableError, OutputRejected
 from agentraft_ray.pipeline import Pipeline, Step, StepContext
+
+_MAX_DESCRIPTION_CHARS = 10_000
 
 
 def edits(
@@ -43,7 +51,8 @@ def edits(
     The copy is at `ctx.workdir`. It is not a sandbox: `fn` has all rights of its process.
 
     Args:
-        fn: A step function or an adapter's agent. Its result is discarded.
+        fn: A step function or an adapter's agent. If it returns text or a data class, that becomes
+            the folder's `description`.
         source: The input or step whose folder is copied. By default, it is the latest one.
         setup: A command that creates ignored files, such as dependencies, in each new copy.
         env: The names of further variables that `setup` inherits.
@@ -64,10 +73,10 @@ def edits(
     def sync_step(ctx: StepContext) -> Folder | Awaitable[Folder]:
         with ExitStack() as stack:
             copy = stack.enter_context(editor.open(ctx, _find_source(ctx, source)))
-            if not inspect.isawaitable(pending := fn(ctx)):
-                return _finish(ctx, copy)
+            if not inspect.isawaitable(result := fn(ctx)):
+                return _finish(ctx, copy, result)
             stack.pop_all()
-        return _await_and_finish(ctx, copy, lambda: pending)
+        return _await_and_finish(ctx, copy, lambda: result)
 
     async def async_step(ctx: StepContext) -> Folder:
         return await editor.run(ctx, lambda: _find_source(ctx, source), lambda: fn(ctx))
@@ -133,8 +142,8 @@ async def _await_and_finish(
     ctx: StepContext, copy: WorkingCopy, work: Callable[[], Awaitable[object]]
 ) -> Folder:
     try:
-        await work()
-        output = await runtime_threads.run(_finish, ctx, copy)
+        result = await work()
+        output = await runtime_threads.run(_finish, ctx, copy, result)
     except BaseException:
         runtime_threads.submit(copy.close)  # A cancelled step must not wait for the disk.
         raise
@@ -142,16 +151,30 @@ async def _await_and_finish(
     return output
 
 
-def _finish(ctx: StepContext, copy: WorkingCopy) -> Folder:
+def _finish(ctx: StepContext, copy: WorkingCopy, result: object) -> Folder:
     try:
         changes = copy.finish()
     except InvalidFile as error:  # The agent can repair this, so it is not final.
         raise OutputRejected(str(error)) from None
-    output = with_changes(copy.folder, changes, ctx.step_name)
+    output = with_changes(copy.folder, changes, ctx.step_name, _as_description(result, copy))
     max_bytes = journal_of(ctx).execution.limits.max_payload_bytes
     if (size_bytes := changes_size(output)) > max_bytes:
         raise OutputRejected(describe_large_changes(changes, size_bytes, max_bytes))
     return output
+
+
+def _as_description(result: object, copy: WorkingCopy) -> str:
+    """Return an agent's answer as text, or "" for a result such as the count of `write_text`."""
+    if isinstance(result, CommandResult):
+        result = result.output
+    if not (isinstance(result, str) or is_data_class(type(result))):
+        return ""
+    # The path of the copy differs in each execution, and is gone when someone reads the text.
+    text = render(result, keeps_base64=True).replace(f"{copy.path}/", "")
+    text = text.replace(str(copy.path), ".").strip()
+    if len(text) > _MAX_DESCRIPTION_CHARS:
+        return f"{text[:_MAX_DESCRIPTION_CHARS]} [...]"
+    return text
 
 
 def _close_unused(opening: Future[WorkingCopy]) -> None:

@@ -44,11 +44,13 @@ class FolderDiff:
         step: The latest step that has edited the folder, or "".
         files: The first changed paths, starting with those of `step`.
         total: The number of all changed paths.
+        description: The answers of the steps, with invisible characters escaped.
     """
 
     step: str
     files: tuple[FileDiff, ...]
     total: int
+    description: str = ""
 
 
 def folder_diff(folder: Folder) -> FolderDiff:
@@ -67,7 +69,8 @@ def folder_diff(folder: Folder) -> FolderDiff:
         lines_left -= len(file.lines)
         chars_left -= sum(map(len, file.lines))
         files.append(file)
-    return FolderDiff(folder._steps[-1] if folder._steps else "", tuple(files), len(paths))
+    step = folder._steps[-1] if folder._steps else ""
+    return FolderDiff(step, tuple(files), len(paths), _visible(folder.description))
 
 
 def _file_diff(

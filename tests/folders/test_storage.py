@@ -149,7 +149,7 @@ def test_batch_runs_exports_and_notices_a_changed_folder(
         batch.export(tmp_path / "out.parquet")
         exported = json.loads((tmp_path / "out.jsonl").read_text().splitlines()[0])
         assert exported["repo"] == str(shop)
-        assert "+++ b/log.txt\n" in exported["output"]
+        assert "+++ b/log.txt\n" in exported["diff"]
         assert [row.attempts for row in run_batch().rows()] == [1] * 6
         write(shop, {"price.txt": "200"})
         assert [row.output.read("price.txt") for row in run_batch().rows()] == [b"200"] * 6

@@ -10,10 +10,11 @@ def capture(ctx: StepContext) -> Folder:
     return Folder(DIRECTORIES[ctx.run_id])
 
 
-def fix(ctx: StepContext) -> None:
+def fix(ctx: StepContext) -> str:
     sign = "+" if ctx.hint or ctx.voter == "b" else "*"
     code = (ctx.workdir / "calc.py").read_text()
     (ctx.workdir / "calc.py").write_text(code.replace("a - b", f"a {sign} b"))
+    return f"Use <b>{sign}</b>.\nThat is all."
 
 
 def note(ctx: StepContext) -> None:

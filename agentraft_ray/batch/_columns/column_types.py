@@ -178,6 +178,9 @@ class ColumnType:
         """
         if value is None or self.name in ("json", "any"):
             return value
+        if self.name == "record" and isinstance(value, Folder):
+            cells = {"diff": value.diff(), "description": value.description or None}
+            return self._fit_record(cells, None, problems)
         if self.name == "record" and isinstance(value, dict | tuple):
             fields = (
                 value if isinstance(value, dict) else dict(zip(self.parts, value, strict=False))
@@ -319,6 +322,8 @@ def _round_decimal(number: Decimal, problems: set[str]) -> Decimal:
 
 def plain(value: Any) -> Any:
     """Return a value without its classes."""
+    if isinstance(value, Folder):  # Its encoding would read all captured files.
+        return value
     return decode_output(encode_output(value))
 
 
@@ -365,6 +370,8 @@ def type_of_annotation(annotation: Any, outer: tuple[type, ...] = ()) -> ColumnT
         origin is tuple and arguments[1:] == (...,)
     ):
         return _declared_list(type_of_annotation(arguments[0], outer))
+    if kind is Folder:
+        return _folder_type()
     if not isinstance(kind, type) or kind in outer or len(outer) > _MAX_DEPTH:
         return ColumnType("json")
     # A nested named tuple is stored without its names, which a later version may reorder.
@@ -403,6 +410,8 @@ def type_of_shape(shape: Shape) -> ColumnType:
 def _type_of_value(value: Any) -> ColumnType:
     if value is None:
         return ColumnType("null")
+    if isinstance(value, Folder):
+        return _folder_type()
     if kind_of(value) == "list":
         return _build_list_type([*map(_type_of_value, value)])
     if isinstance(value, dict) and all(isinstance(key, str) for key in value):
@@ -411,6 +420,10 @@ def _type_of_value(value: Any) -> ColumnType:
     if is_huge or (isinstance(value, float | Decimal) and not math.isfinite(value)):
         return ColumnType("json")
     return ColumnType(SCALARS.get(type(value), "json"))
+
+
+def _folder_type() -> ColumnType:
+    return _record({"diff": ColumnType("text"), "description": ColumnType("text")})
 
 
 def _record(parts: dict[str, ColumnType]) -> ColumnType:

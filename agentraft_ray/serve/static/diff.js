@@ -53,7 +53,7 @@ function fileBox({ path, status, notes, lines, is_complete: isComplete }) {
     !isComplete && h("p", { class: "is-bad" }, "Some changes of this file are not shown."));
 }
 
-export function diffBox({ step, files, total }) {
+export function diffBox({ step, files, total, description }) {
   const box = h("div", { class: "diff" }, loading());
   const omitted = total - files.length;
   const group = (title, members) => members.length > 0 && [h("p", { class: "dim" }, title), members.map(fileBox)];
@@ -61,6 +61,7 @@ export function diffBox({ step, files, total }) {
   loadLibrary().then(() => replace(box,
     (omitted > 0 || files.some((file) => !file.is_complete)) && h("p", { class: "finding is-rejected" },
       `This diff is too large to show in full${omitted ? `, and ${number(omitted)} of its ${count(total, "file")} are missing` : ""}. To read all of it, use `, h("code", {}, "agentraft show RUN --diff"), "."),
+    !!description && [h("p", { class: "dim" }, "The agent's description, which no check has read"), h("p", { class: "description" }, description)],
     !total && h("p", { class: "dim" }, "A folder without changes."),
     group(`Changed by ${step}${earlier.length ? ", with any earlier changes of these files" : ""}`, latest),
     group("Changed by earlier steps", earlier))).catch((error) => replace(box, h("p", { class: "is-bad", role: "alert" }, error.message)));

@@ -41,6 +41,7 @@ def test_reviewer_rejects_and_accepts_a_diff(
         assert expected in text
     assert "binary, from no file to 5 bytes" in text
     assert "executable" in text
+    assert page.js(TEXT, ".diff .description") == "Use <b>*</b>.\nThat is all."
     assert text.index("calc.py") < text.index("Changed by earlier steps") < text.index("old.txt")
     assert (
         page.js("return document.querySelectorAll('.diff :is(img, b), .item textarea').length") == 0
