@@ -29,7 +29,7 @@ _LENGTH_LETTERS = string.ascii_uppercase + string.ascii_lowercase
 _MAX_COMPARED_LINES = 10_000  # difflib is quadratic, so a longer part is replaced as a whole.
 
 
-class Target(NamedTuple):
+class PatchTarget(NamedTuple):
     """The way in which `git apply` reads the patch of one path."""
 
     hash_name: str
@@ -37,7 +37,7 @@ class Target(NamedTuple):
 
 
 def diff_lines(
-    path: str, old: TreeEntry | None, new: TreeEntry | None, target: Target | None = None
+    path: str, old: TreeEntry | None, new: TreeEntry | None, target: PatchTarget | None = None
 ) -> Iterator[str]:
     """Yield the diff of one path. A line that starts with "#" stands for a directory.
 
@@ -88,7 +88,7 @@ def _show_file(path: str, old: TreeEntry | None, new: TreeEntry | None) -> Itera
 
 
 def _patch_file(
-    path: str, old: TreeEntry | None, new: TreeEntry | None, target: Target
+    path: str, old: TreeEntry | None, new: TreeEntry | None, target: PatchTarget
 ) -> Iterator[str]:
     """Yield the patch of a file. Git converts the old file before it applies the patch."""
     modes = {entry.mode for entry in (old, new) if entry}
@@ -105,12 +105,12 @@ def _patch_file(
     before, after = as_text(old_data), as_text(new_data)
     # Git LFS leaves content that is not a pointer as it is, so the patch needs no LFS object.
     is_pointer = conversion.is_lfs and stored != old_data
-    # After a change of the mode alone, Git would write the file with converted line ends.
-    lacks_hunk = before == after and stored != written
     old_id = _blob_id(old and stored, target.hash_name)
     new_id = _blob_id(new and written, target.hash_name)
     mode = f" {old.mode}" if old and new and old.mode == new.mode else ""
     index = f"index {old_id}..{new_id}{mode}\n"
+    # Without a hunk, a patch must change the mode, and Git then converts the file's line ends.
+    lacks_hunk = before == after and (bool(mode) or stored != written)
     if before is None or after is None or is_pointer or lacks_hunk:
         yield index
         yield "GIT binary patch\n"

@@ -24,7 +24,7 @@ from agentraft_ray._folders.changes import (
 )
 from agentraft_ray._folders.conversion import Conversion
 from agentraft_ray._folders.diff import (
-    Target,
+    PatchTarget,
     describe_entry,
     diff_lines,
     note_line,
@@ -452,7 +452,7 @@ def _patch(folder: Folder) -> Iterator[str]:
             yield from diff_path(folder, path)
         else:
             conversion = form.conversions.get(os.fsencode(path), Conversion())
-            yield from diff_lines(name, old, change.new, Target(form.hash_name, conversion))
+            yield from diff_lines(name, old, change.new, PatchTarget(form.hash_name, conversion))
 
 
 def diff_path(folder: Folder, path: str) -> Iterator[str]:

@@ -228,16 +228,16 @@ async def test_folder_agrees_with_git(tmp_path: Path, seed: int) -> None:
         return [found, applied(top, own_patch, *options)]
 
     found, by_git = try_both(old_files)
-    assert_equivalent(found, new_files, by_git)
+    assert_equivalent(found, old_files, new_files, by_git)
     # LFS objects exist only in Git's own store, so only its own patch can refer to them.
     is_lfs = generator.has_lfs and any(path.endswith(".bin") for path in folder.changed)
     if by_git == new_files and not is_lfs:
         found, by_git = try_both(new_files, "--reverse")
         if by_git == old_files:
-            assert_equivalent(found, old_files, by_git)
+            assert_equivalent(found, new_files, old_files, by_git)
 
 
-def assert_equivalent(found: dict | str, wanted: dict, by_git: dict | str) -> None:
+def assert_equivalent(found: dict | str, start: dict, wanted: dict, by_git: dict | str) -> None:
     """Assert equal files, except where Git's own patch has the same difference.
 
     Git converts what it writes, so that no patch can give a file LF where `eol=crlf` applies.
@@ -248,6 +248,11 @@ def assert_equivalent(found: dict | str, wanted: dict, by_git: dict | str) -> No
     assert isinstance(by_git, dict), by_git
     assert found.keys() == wanted.keys()
     for path, (kind, data) in found.items():
+        if by_git[path] == start.get(path) != wanted[path]:
+            # Git sees no change, and would convert the file's line ends and ids in any patch.
+            plain = [without_ids(it).replace(b"\r\n", b"\n") for it in (data, wanted[path][1])]
+            assert plain[0] == plain[1], path
+            continue
         assert kind in (wanted[path][0], by_git[path][0]), path
         allowed = [wanted[path][1], by_git[path][1]]
         if re.search(rb"\$Id: \w{40}", by_git[path][1].replace(b"\0", b"")):

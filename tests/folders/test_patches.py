@@ -68,3 +68,11 @@ async def test_patch_without_the_captured_files(tmp_path: Path, name: str) -> No
     else:
         git(root, "apply", stdin=patch.encode())
         assert [(root / it).read_bytes() for it in (name, "new.bin")] == [b"2\n", b"\0"]
+
+
+async def test_change_that_git_does_not_see_leaves_the_patch_valid(tmp_path: Path) -> None:
+    root = committed(tmp_path / "repo", {".gitattributes": "run ident", "run": "$Id$\n"})
+    (root / "run").chmod(0o755)
+    folder = await edited(root, lambda copy: write(copy, {"run": "$Id: 1 $\n", "z.py": "1\n"}))
+    git(root, "apply", stdin=folder.diff().encode())
+    assert (root / "z.py").read_text() == "1\n"

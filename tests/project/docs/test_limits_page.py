@@ -14,7 +14,16 @@ from agentraft_ray.serve.settings import ServeSettings
 from agentraft_ray.verifier import CommandVerifier
 
 PAGE = Path(__file__).parents[3] / "docs" / "reference" / "limits.md"
-UNITS = {"": 1, "s": 1, "KiB": 2**10, "Mi": 2**20, "MiB": 2**20, "MB": 10**6, "GB": 10**9}
+UNITS = {
+    "": 1,
+    "s": 1,
+    "%": 0.01,
+    "KiB": 2**10,
+    "Mi": 2**20,
+    "MiB": 2**20,
+    "MB": 10**6,
+    "GB": 10**9,
+}
 
 
 def constant(path: str) -> Any:
@@ -52,6 +61,9 @@ def limits_in_code() -> dict[str, Any]:
         "an exported log": "_util.text_files.MAX_SAVED_BYTES",
         "a folder in a task": "evaluation._faults.rows.MAX_ROW_BYTES",
         "the time of `setup=`": "_folders.running.commands.SETUP_TIMEOUT_S",
+        "the share of a node's": "_folders.running.usage._MEMORY_SHARE",
+        "the share for its": "_folders.running.usage._FILES_SHARE",
+        "the characters that a step": "agents._edits._MAX_DESCRIPTION_CHARS",
         "the output that is kept": "_folders.running.processes._KEPT_BYTES",
         "the characters in a line": "_files.tables.lines.MAX_LINE_CHARS",
         "a workbook": "_files.tables.workbooks._MAX_BYTES",
