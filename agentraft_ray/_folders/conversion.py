@@ -40,6 +40,12 @@ class Conversion(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tru
         """
         if self.problem:
             raise ValueError(self.problem)
+        if self.is_lfs:
+            # These attributes are meant for the pointer, but a patch has the content.
+            gains_crlf = self.writes_crlf and self._is_text(data) and re.search(rb"(?<!\r)\n", data)
+            if gains_crlf or self.encoding or (self.has_ident and b"$Id" in data):
+                raise ValueError("Git would convert its LFS content, unlike with `-text -ident`")
+            return data
         if self.encoding and data:
             data = _to_utf8(data, self.encoding)
         return re.sub(rb"\$Id:[^$\n]*\$", b"$Id$", data) if self.has_ident else data
@@ -49,9 +55,7 @@ class Conversion(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tru
         if self.is_lfs and data and not data.startswith(_LFS_VERSION):
             digest = hashlib.sha256(data).hexdigest().encode()
             return b"%soid sha256:%s\nsize %d\n" % (_LFS_VERSION, digest, len(data))
-        if self.text == "yes" or (self.text == "auto" and _looks_like_text(data)):
-            return data.replace(b"\r\n", b"\n")
-        return data
+        return data.replace(b"\r\n", b"\n") if self._is_text(data) else data
 
     def content_to_write(self, data: bytes) -> bytes:
         """Return the content from which Git writes a result of `decode`.
@@ -61,6 +65,9 @@ class Conversion(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tru
         stored = self.normalize(data)
         is_restored = self.writes_crlf and stored.replace(b"\n", b"\r\n") == data
         return stored if is_restored and b"\r\n" not in stored else data
+
+    def _is_text(self, data: bytes) -> bool:
+        return self.text == "yes" or (self.text == "auto" and _looks_like_text(data))
 
 
 def _to_utf8(data: bytes, encoding: str) -> bytes:

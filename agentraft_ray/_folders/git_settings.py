@@ -106,11 +106,10 @@ class GitSettings(msgspec.Struct, array_like=True):
         return PatchFormat(self.prefix, self.hash_name, conversions)
 
     def _conversion(self, attributes: _Values) -> Conversion:
-        if (name := attributes.get(b"filter")) in self.filters:
-            if name == b"lfs":
-                return Conversion(is_lfs=True)
-            assert isinstance(name, bytes)
-            return Conversion(problem=f"only Git can run its filter, {os.fsdecode(name)!r}")
+        program = attributes.get(b"filter")
+        is_filtered = program in self.filters
+        if is_filtered and isinstance(program, bytes) and program != b"lfs":
+            return Conversion(problem=f"only Git can run its filter, {os.fsdecode(program)!r}")
         text = attributes.get(b"text")
         if text not in (True, False, b"auto", b"input"):
             text = attributes.get(b"crlf")
@@ -132,6 +131,7 @@ class GitSettings(msgspec.Struct, array_like=True):
             writes_crlf=writes_crlf and mode != "no",
             encoding="" if encoding.lower() in ("utf-8", "utf8") else encoding,
             has_ident=attributes.get(b"ident") is True,
+            is_lfs=is_filtered,
         )
 
 

@@ -139,7 +139,7 @@ class Generator:
                 "*.l1 working-tree-encoding=ISO-8859-1\n"
             )
         with (top / ".git/info/attributes").open("a") as file:
-            file.write("*.bin filter=lfs -text\n")
+            file.write("*.bin filter=lfs -text -ident\n")
         tracked = draw.sample(listed_by_git(top), 3)
         git(top, "--literal-pathspecs", "add", "--", *tracked)
         git(top, "--literal-pathspecs", "rm", "--cached", "-f", "--", tracked[0])

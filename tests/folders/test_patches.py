@@ -27,6 +27,8 @@ def rejection(root: Path, patch: str) -> str:
     ("attribute", "further", "cause"),
     [
         ("filter=upper", {}, "only Git can run its filter, 'upper'"),
+        ("filter=lfs eol=crlf", {}, "Git would convert its LFS content"),
+        ("filter=lfs ident", {"b.txt": "new\n$Id$"}, "Git would convert its LFS content"),
         ("working-tree-encoding=SHIFT-JIS", {}, "only Git can convert its working-tree-encoding"),
         ("working-tree-encoding=UTF-16", {}, "its content is invalid"),
         ("working-tree-encoding=CP1252", {".gitattributes": ""}, "the same patch changes its"),
@@ -39,6 +41,7 @@ async def test_git_prints_why_a_file_has_no_patch(
     git(
         write(root, {".gitattributes": f"b.txt {attribute}"}), "config", "filter.upper.clean", "cat"
     )
+    git(root, "config", "filter.lfs.clean", "cat")
     files = {"a.py": "2\n", "b.txt": "new\n", "c.py": "3\n", **further}
     folder = await edited(root, lambda copy: write(copy, files))
     assert f"b.txt has no patch, because {cause}" in rejection(root, folder.diff())
