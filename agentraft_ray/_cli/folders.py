@@ -15,7 +15,7 @@ import click
 from agentraft_ray._cli.basics import FAILED, OK
 from agentraft_ray._cli.options import pair
 from agentraft_ray._cli.output import Printer, echo
-from agentraft_ray._folders.value import Folder
+from agentraft_ray._folders.value import Folder, show_changes
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.display import format_count
 from agentraft_ray._util.terminal import print_highlighted
@@ -92,15 +92,31 @@ async def read_diff(client: Client, run_id: str, step: str | None) -> str:
     return await runtime_threads.run(folder.diff)
 
 
+def print_changes(folder: Folder, run_id: str) -> None:
+    """Print a run's changes. A pipe gets a patch that Git applies exactly, or rejects."""
+    diff = show_changes(folder)
+    if not sys.stdout.isatty():
+        patch = folder.diff()
+        if _escape(patch) == patch:
+            diff = patch
+        else:  # Git quotes a hunk that has no file.
+            diff = f"@@ -0,0 +0,0 @@ For a patch, use: agentraft show {run_id} --diff\n{diff}"
+    print_diff(diff, is_exact=False)
+
+
+def _escape(diff: str) -> str:
+    return "\n".join(
+        replace_hidden(line, format_code_point).replace("\n", "") for line in diff.split("\n")
+    )
+
+
 def print_diff(diff: str, *, is_exact: bool) -> None:
     """Print a diff. A terminal gets colours, and `is_exact` gives a pipe the unescaped patch."""
     if is_exact and not sys.stdout.isatty():
         with suppress(BrokenPipeError):
             click.echo(diff.encode(errors="surrogateescape"), nl=False)
         return
-    text = "\n".join(
-        replace_hidden(line, format_code_point).replace("\n", "") for line in diff.split("\n")
-    )
+    text = _escape(diff)
     if sys.stdout.isatty():
         print_highlighted(text, "diff")
     else:

@@ -24,7 +24,7 @@ from agentraft_ray._cli.folders import (
     apply_result,
     capture_folders,
     folder_option,
-    print_diff,
+    print_changes,
     suggest_folders,
 )
 from agentraft_ray._cli.options import (
@@ -58,7 +58,7 @@ from agentraft_ray._cli.show import event_line
 from agentraft_ray._core.engine.window import refusal_result
 from agentraft_ray._core.log.inherited_decisions import Discard
 from agentraft_ray._core.protocol.data.waits import abbreviate
-from agentraft_ray._folders.value import Folder, show_changes
+from agentraft_ray._folders.value import Folder
 from agentraft_ray._result import RunResult
 from agentraft_ray._util.display import format_count
 from agentraft_ray._util.identity import check_run_id
@@ -457,7 +457,7 @@ def _document(result: RunResult) -> dict[str, Any]:
 
 def _print_result(printer: Printer, result: RunResult) -> None:
     if result.success and isinstance(result.output, Folder):
-        print_diff(show_changes(result.output), is_exact=False)
+        print_changes(result.output, result.run_id)
         if result.output.description:
             printer.note(result.output.description)
     elif result.success:

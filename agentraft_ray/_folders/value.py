@@ -198,10 +198,18 @@ class Folder:
 
         Raises:
             FolderConflict: A changed path was also edited in the directory.
-            InvalidConfig: `path` is not a directory.
+            InvalidConfig: `path` is not a directory, or contains the captured directory.
             OSError: The disk is full or cannot be written.
         """
-        written = apply_changes(str(_existing_directory(path)), self._changes)
+        directory = _existing_directory(path)
+        original = original_path(self)
+        # A worktree may lie inside another checkout of its repository.
+        if directory in original.parents and not (original / ".git").exists():
+            raise InvalidConfig(
+                f"The directory for the changes must be {original} or a copy of it, "
+                f"got its parent {directory}."
+            )
+        written = apply_changes(str(directory), self._changes)
         return [name for name in self.changed if name in written]
 
     @property

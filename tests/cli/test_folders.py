@@ -19,6 +19,7 @@ def note(ctx):
     (ctx.workdir / "notes.txt").write_text("done\n")
 
 plain = Pipeline([Step("fix", edits(fix)), Step("note", edits(note))], name="plain")
+noted = Pipeline([Step("note", edits(note))], name="noted")
 gated = Pipeline([Step("fix", edits(fix), needs_approval=True)], name="gated")
 """
 Call = Callable[..., CommandResult]
@@ -51,6 +52,32 @@ def test_git_applies_the_shown_diff(agentraft: Call, shop: Path) -> None:
     patch = agentraft("show", shop.name, "--diff").out.encode()
     subprocess.run(["git", "apply", "--whitespace=nowarn"], input=patch, cwd=shop, check=True)
     assert (shop / "calc.py").read_bytes() == b"new\r\n\x1b[2J\n"
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="requires git")
+@pytest.mark.parametrize("name", ["noted", "plain"])
+def test_git_applies_the_printed_diff_or_rejects_it(agentraft: Call, shop: Path, name: str) -> None:
+    subprocess.run(["git", "init", "--quiet", shop], check=True)
+    (package := shop / f"{name}-package").mkdir()
+    (package / "calc.py").write_text("old\n")
+    patch = start(agentraft, name, package).out
+    git = subprocess.run(
+        ["git", "apply"], input=patch, cwd=package, text=True, capture_output=True, check=False
+    )
+    if name == "noted":
+        assert (package / "notes.txt").read_text() == "done\n"
+    else:
+        assert git.returncode
+        assert "agentraft show plain-package --diff" in git.stderr
+        assert not (package / "notes.txt").exists()
+
+
+def test_changes_are_not_applied_to_a_parent_directory(agentraft: Call, shop: Path) -> None:
+    (package := shop / "inner-package").mkdir()
+    (package / "calc.py").write_text("old\n")
+    failed = start(agentraft, "noted", package, "--apply", shop, code=2)
+    assert f"must be {package}" in failed.err
+    assert not (shop / "notes.txt").exists()
 
 
 def test_apply_waits_for_approval_and_keeps_the_users_edits(agentraft: Call, shop: Path) -> None:

@@ -201,6 +201,8 @@ def find_program_problem(command: Sequence[str], original: Path, copy: Path | No
         if not is_dependency or (copy and (copy / os.path.relpath(path, original)).exists()):
             return ""
     advice = " Pass each argument as an item of the list." if " " in name else ""
+    if "/" in name and not os.path.isabs(name):
+        advice += f" A relative path starts in {original}."
     return f"The program {name!r} must be installed on this node, but was not found.{advice}"
 
 

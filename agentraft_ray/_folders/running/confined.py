@@ -13,6 +13,7 @@ from agentraft_ray._folders.running.access import CERTIFICATE_VARIABLES, Access
 from agentraft_ray._folders.running.dependencies import (
     enclosing_dependency,
     find_dependencies,
+    is_environment,
     lending,
     lending_variables,
 )
@@ -143,6 +144,9 @@ def _host_mounts(
     original = copy.original
     directories = [*map(Path, toolchains.search_path())]
     directories += [original / path / "bin" for path in dependencies]
+    depth = rules_of(copy.folder).prefix.count(b"/")  # The number of parents in its repository.
+    shared = [parent / ".venv" for parent in original.parents[:depth]]
+    directories += [path / "bin" for path in shared if is_environment(path)]
     if java := os.environ.get("JAVA_HOME"):
         directories.append(Path(java, "bin"))
     # A model may have written a program of the folder, so the original must not decide for it.
@@ -156,7 +160,6 @@ def _host_mounts(
         _own_modules(copy.path) | _own_modules(original),
     )
     tools += toolchains.version_files(original)
-    depth = rules_of(copy.folder).prefix.count(b"/")  # The number of parents in its repository.
     settings = list(toolchains.pytest_settings(original.parents[:depth]))
     tools += settings
     if program is not None and (script := toolchains.find_script(command)):
