@@ -474,6 +474,7 @@ async def fork(
         (run_id, 0),
         trace_text(span.get_span_context()) if span is not None else "",
         keys_of="" if new_keys else origin.keys_of or run_id,
+        ids_of=origin.ids_of or origin.original_id,
         forked_at=step,
         forked_by=plain_text(by, MAX_BY_CHARS),
         may_skip_effects=may_skip_effects,

@@ -43,7 +43,7 @@ from agentraft_ray.agents._langgraph.graphs import (
 from agentraft_ray.agents._langgraph.nodes import Checks, build_checked_nodes
 from agentraft_ray.agents._langgraph.run import GraphRun
 from agentraft_ray.agents._langgraph.tools import describe_mcp
-from agentraft_ray.agents._langgraph.values import with_stable_ids
+from agentraft_ray.agents._langgraph.values import with_ids, with_stable_ids
 from agentraft_ray.agents._langgraph.visits import CheckedNode, Visits
 from agentraft_ray.agents._options import AgentOptions, OnOutage
 from agentraft_ray.agents._patches import langgraph as patches
@@ -87,8 +87,7 @@ def langgraph(
     model calls receive the hint. The graph is not modified.
 
     Not supported: the functional API, node caches, checkpointers that keep state between
-    invocations, state that cannot be recorded, and nodes that change the state in place without
-    returning it.
+    invocations, and state that cannot be recorded.
 
     Args:
         graph: The graph. An `InMemorySaver` is ignored, because the run's log replaces it.
@@ -175,6 +174,8 @@ def langgraph(
         config, runtime_context = await configure(run, ctx)
         request = _initial_state(await run.prepare_prompt(await maybe_await(prompt(ctx))), messages)
         initial = with_stable_ids(request, graph.channels, run.seed, lambda _: True)
+        run.message_ids.note(_list_assigned(initial, graph))
+        initial = run.message_ids.renew(initial, run.seed)
         if nodes:
             needs_outputs = callable(context) or callable(configurable)
             run.visits = Visits(run, declared, needs_outputs=needs_outputs)
@@ -232,6 +233,18 @@ def _initial_state(request: Any, messages: str) -> Any:
         return {messages: parts}
     is_text = len(parts) == 1 and isinstance(parts[0], str)
     return {messages: [HumanMessage(parts[0] if is_text else list(map(_content_block, parts)))]}
+
+
+def _list_assigned(initial: Any, graph: _Graph) -> list[BaseMessage]:
+    """Return the messages that have received their ids from `with_stable_ids`."""
+    messages = []
+
+    def collect(message: BaseMessage) -> str | None:
+        messages.append(message)
+        return message.id
+
+    with_ids(initial, graph.channels, collect)
+    return messages
 
 
 def _content_block(part: str | File) -> dict[str, str]:

@@ -5,13 +5,14 @@ A node is identified by its graph, its superstep, its task path and the nodes be
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import copy
 import dataclasses
 import functools
 import inspect
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from langchain_core.exceptions import ContextOverflowError
@@ -21,7 +22,7 @@ from langchain_core.runnables.config import ensure_config
 from langchain_core.tools import BaseTool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.constants import START
-from langgraph.errors import GraphRecursionError, ParentCommand
+from langgraph.errors import GraphBubbleUp, GraphRecursionError, ParentCommand
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
@@ -31,16 +32,19 @@ from agentraft_ray._core.worker.journal.scopes import Scope, current_scope
 from agentraft_ray._util.blocking import maybe_await, run_blocking
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray.agents._langgraph.interrupts import ask, with_interrupts
-from agentraft_ray.agents._langgraph.node_input import NodeInput
+from agentraft_ray.agents._langgraph.node_input import InputCopy, NodeInput, list_added
+from agentraft_ray.agents._langgraph.node_outcomes import record_changes, replay_changes
 from agentraft_ray.agents._langgraph.run import GraphRun, Unrecordable, call_key
 from agentraft_ray.agents._langgraph.updates import (
     as_node_result,
     as_returned,
     as_update,
     is_root_state,
+    list_writes,
 )
 from agentraft_ray.agents._langgraph.values import (
     fingerprint,
+    merges_messages,
     with_ids,
     with_stable_ids,
 )
@@ -174,10 +178,10 @@ async def start_graph(
     }
     scope = run.journal.scope.child(b"graph", *identity)
     place = run.visits.graphs.get(run.journal.scope) if run.visits else None
-    invocation = _Invocation(run, scope, graph.channels, breakpoints, place)
+    invocation = _Invocation(run, scope, graph, breakpoints, place)
     if graph not in _wrapped_nodes:
         _wrapped_nodes[graph] = {
-            name: node if name == START else node.copy({"bound": _Node(name, node.bound)})
+            name: node if name == START else node.copy({"bound": _Node(name, node)})
             for name, node in graph.nodes.items()
         }
     journaled = copy.copy(graph)
@@ -242,11 +246,17 @@ class _Invocation:
 
     run: GraphRun
     scope: Scope
-    channels: Mapping[str, Any]
+    graph: Any
     breakpoints: Mapping[str, Any]
     place: NodePlace | None
     failures: list[tuple[int, bytes]] = dataclasses.field(default_factory=list)
     started: dict[str, int] = dataclasses.field(default_factory=dict)
+
+    @property
+    def channels(self) -> Mapping[str, Any]:
+        """The channels of the graph."""
+        channels: Mapping[str, Any] = self.graph.channels
+        return channels
 
     def identify(self, node: str, step: int, path: object) -> tuple[bytes, ...]:
         """Note the start of a node, and return the identity of its call.
@@ -277,9 +287,10 @@ class UnrecordedNode(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
 class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
     """A stateless wrapper around a node, shared by all runs of a graph."""
 
-    def __init__(self, node: str, inner: Runnable[Any, Any]) -> None:
-        self.name = self._node = node
-        self._inner = inner
+    def __init__(self, name: str, node: Any) -> None:
+        self.name = self._node = name
+        self._inner: Runnable[Any, Any] = node.bound
+        self._has_handler = bool(node.error_handler_node)
 
     def invoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:  # noqa: A002 - LangChain's name
         node = functools.partial(self._inner.invoke, **kwargs)
@@ -306,6 +317,12 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         if invocation.scope.ancestors[0] in run.graph_scopes:
             task = f"{name}[{path[1]}]" if isinstance(path[1], int) else name
             scope.node = f"{scope.node}/{task}" if scope.node else task
+        if self._has_handler:
+            run.handled_scopes.add(scope)
+        if path[0] == _SENT_TASK:
+            state = run.message_ids.renew(state, run.seed + scope.path)
+        given = NodeInput(state, run.change_log)
+        task = _Task(invocation, place, scope, identity, state, given, config)
         calls = _tool_calls(state) if isinstance(self._inner, ToolNode) else []
         await invocation.confirm(
             "before", name, stops, [call_key(call["name"], call["args"]) for call in calls]
@@ -323,64 +340,62 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         async def run_here() -> Any:
             if visits and place is not None and isinstance(self._inner, Pregel):
                 visits.graphs[scope] = place
-            return with_message_ids(await self._run(invocation, place, scope, node, state, config))
+            return with_message_ids(await self._run(task, node))
 
+        output = None
         try:
             if visits and place is not None and (checked := visits.find_node(place)):
                 draft = None
                 if checked.acts or visits.has_started_here(scope):
-                    files = await visits.snapshot_files()
-                    try:
-                        draft = DraftResult(await run_here(), files)
-                    except ParentCommand as raised:  # It must not bypass the check.
-                        draft = DraftResult(with_message_ids(as_returned(raised, config)), files)
+                    draft = await _run_draft(task, visits, run_here, with_message_ids)
                 visit = invocation.scope.child(b"visit", *identity)
-                output = with_message_ids(await visits.verify(place, visit, state, config, draft))
+                output = with_message_ids(await visits.verify(place, visit, given, config, draft))
                 scope.is_generated |= visit.is_generated
             else:
                 output = await run_here()
         except Exception:
             invocation.failures.append((step, scope.path))
             raise
+        finally:
+            _apply_changes(invocation, name, scope, given, output)
+        run.message_ids.note(output)
         if visits and place is not None:
-            visits.generated.add(output, is_generated=scope.is_generated)
+            visits.generated.add(
+                [output, list_added(given.changes)], is_generated=scope.is_generated
+            )
         await invocation.confirm("after", name, stops, [])
         return output
 
-    async def _run(
-        self,
-        invocation: _Invocation,
-        place: NodePlace | None,
-        scope: Scope,
-        node: Callable[..., Any],
-        state: Any,
-        config: RunnableConfig,
-    ) -> Any:
-        """Run or replay the node in the graph's own step."""
+    async def _run(self, task: _Task, node: Callable[..., Any]) -> Any:
+        """Run or replay the node in the graph's own step, and set `task.given.changes`."""
+        invocation, place, scope, _, state, given, config = task
         run = invocation.run
         name = self._node
         inner = self._inner
         if name.endswith(MIDDLEWARE_NODES):
             run.mark_auxiliary(scope)
-        # The argument of a `Send` is not the state.
-        is_sent = config["metadata"]["langgraph_path"][0] == _SENT_TASK
-        is_state = not is_sent and not isinstance(inner, Pregel | UnrecordedNode)
-        private: NodeInput | None = None  # A replayed node needs no copy.
+        has_fields = has_own_fields(config["metadata"], invocation.channels)
+        private: InputCopy | None = None  # A replayed node needs no copy.
+
+        def start(config: RunnableConfig) -> Any:
+            nonlocal private
+            # After an interrupt, the node starts again from its original input.
+            private = given.copy() if needs_copy else None
+            return maybe_await(node(state if private is None else private.state, config))
 
         async def call() -> Any:
-            nonlocal private
-            if is_state and not is_stateful:
-                private = NodeInput(state, invocation.channels)
-            given = state if private is None else private.state
-            return await with_interrupts(
-                run, config, lambda config: maybe_await(node(given, config))
-            )
-
-        def check(output: Any) -> None:
-            check_unchanged(run, name, private, output)
+            is_continued = False
+            try:
+                output = await with_interrupts(run, config, start)
+                is_continued = True
+            finally:
+                if private is not None:
+                    # An error handler and a retry policy receive the same input object.
+                    given.changes = private.list_changes(has_own_fields=has_fields and is_continued)
+            return output
 
         async def work() -> Any:
-            if run.visits is None or place is None:
+            if run.visits is None or place is None or isinstance(inner, Pregel):
                 return await call()
             return await run.visits.run_function(place, scope, call)
 
@@ -394,29 +409,64 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         is_stateful |= has_session and not run.journal.execution.has_result(scope.path)
         # The output of a subgraph or tool node follows from the recorded calls inside it.
         is_derived = isinstance(inner, Pregel | UnrecordedNode) or _only_calls_tools(inner)
+        needs_copy = not is_stateful and (not is_derived or (bool(tools) and has_fields))
         if not (is_stateful or is_derived):
-            return await _record(run, scope, name, config, work, check, bool(tools))
+            return await _record(task, name, work, has_tools=bool(tools))
         if isinstance(inner, Pregel):
             run.graph_scopes.add(scope)
         with assigned(current_scope, scope):
             output = await work()
-        check(output)
+        for change in given.list_unreturned(output, invocation.graph):  # A replay skips the tool.
+            run.reject(
+                f"The tools of node {name!r} must return their updates, but they changed "
+                f"state[{change['path'][0]!r}] in place. Return a Command with the new value."
+            )
+        given.changes = []
         return output
 
 
-async def _record(
-    run: GraphRun,
-    scope: Scope,
-    name: str,
-    config: RunnableConfig,
-    work: Callable[[], Any],
-    check: Callable[[Any], None],
-    has_tools: bool,
-) -> Any:
-    """Return the output of a node, from the journal or from `work`."""
-    namespace = config["configurable"]["checkpoint_ns"]
+class _Task(NamedTuple):
+    """One execution of a node. `state` is the object that LangGraph has passed to it."""
 
-    async def outcome() -> tuple[bytes, bool, list[str]]:
+    invocation: _Invocation
+    place: NodePlace | None
+    scope: Scope
+    identity: tuple[bytes, ...]
+    state: Any
+    given: NodeInput
+    config: RunnableConfig
+
+
+def has_own_fields(metadata: Mapping[str, Any], channels: Mapping[str, Any]) -> bool:
+    """Return True if LangGraph has built a node's input from the fields of the state."""
+    return isinstance(metadata["langgraph_path"][1], str) and not is_root_state(channels)
+
+
+async def _run_draft(
+    task: _Task, visits: Visits, run_here: Callable[[], Any], with_message_ids: Callable[[Any], Any]
+) -> DraftResult:
+    """Run a checked node in the graph's step. Its changes count only once they are committed."""
+    files = await visits.snapshot_files()
+    try:
+        result = await run_here()
+    except ParentCommand as raised:  # It must not bypass the check.
+        result = with_message_ids(as_returned(raised, task.config))
+    given = task.given
+    changes = given.changes
+    if has_own_fields(task.config["metadata"], task.invocation.channels):
+        changes = given.list_unreturned(result, task.invocation.graph)
+    given.changes = []
+    return DraftResult(result, changes, files)
+
+
+async def _record(task: _Task, name: str, work: Callable[[], Any], *, has_tools: bool) -> Any:
+    """Return the output of a node, from the journal or from `work`."""
+    invocation, _, scope, identity, _, given, config = task
+    run = invocation.run
+    namespace = config["configurable"]["checkpoint_ns"]
+    before_error = invocation.scope.child(b"changes", *identity)
+
+    async def outcome() -> tuple[Any, ...]:
         approved = set(run.approved)
         is_raised = False
         try:
@@ -427,37 +477,42 @@ async def _record(
             is_raised = True
             if output.graph == namespace:
                 output = dataclasses.replace(output, graph=None)
+        except Exception as error:
+            await _keep_changes(task, name, before_error, error)
+            raise
         try:
-            data = run.codec.encode(output)
-        except OutputNotEncodable as error:
-            if has_tools:
-                raise Unrecordable(output) from None
-            run.reject(
-                f"The output of node {name!r} cannot be recorded: {error}. Keep clients and other "
-                "resources in context=."
-            )
-        check(output)
-        return data, is_raised, sorted(run.approved - approved)
+            data = run.codec.encode(output) if has_tools else run.encode_for(name, output)
+        except OutputNotEncodable:
+            raise Unrecordable(output) from None
+        changes = [run.encode_for(name, given.changes)] if given.changes else []
+        return data, is_raised, sorted(run.approved - approved), *changes
 
     def change_update(recorded: Any, change: Callable[[Any], Any]) -> Any:
         data, *rest = recorded
-        is_root = is_root_state(config["configurable"][_INVOCATION].channels)
+        is_root = is_root_state(invocation.channels)
         update = change(as_update(run.codec.decode(data), is_root=is_root))
         return run.codec.encode(as_node_result(update)), *rest
 
+    if replayed := await replay_changes(run.journal, before_error, scope):
+        given.changes = run.codec.decode(replayed)
     try:
         # The nodes of a prebuilt agent only repeat its model calls and tool calls.
         is_own = config["metadata"].get("ls_integration") != PREBUILT_AGENT
         spec = CallSpec(
             name=label(name if scope.node == scope.ancestors[0].node else scope.node),
             fn=outcome,
+            waits_for_outage=not run.raises_outage(scope),
             passthrough=(Unrecordable,),
             is_node=is_own,
             change_update=change_update,
         )
-        data, is_raised, approvals = await run.replay_whole(scope, spec, name)
+        data, is_raised, approvals, *changes = await run.replay_whole(scope, spec, name)
     except Unrecordable as unrecordable:
         return unrecordable.args[0]
+    except asyncio.CancelledError:
+        given.changes = []
+        raise
+    given.changes = run.codec.decode(changes[0]) if changes else []
     run.approved.update(approvals)
     output = run.codec.decode(data)
     if is_raised:
@@ -465,12 +520,42 @@ async def _record(
     return output
 
 
-def check_unchanged(run: GraphRun, node: str, given: NodeInput | None, output: Any) -> None:
-    """Fail the step if a node has changed its input in place without returning the change."""
-    if given is not None and (key := given.find_lost_change(output)) is not None:
+async def _keep_changes(task: _Task, node: str, scope: Scope, error: Exception) -> None:
+    """Record the changes that precede a node's exception, unless the node will start again."""
+    run = task.invocation.run
+    given = task.given
+    if not given.changes:
+        return
+    is_outage = run.journal.execution.failures.outage_in(error) is not None
+    if isinstance(error, GraphBubbleUp) or (is_outage and not run.raises_outage(task.scope)):
+        given.changes = []
+    else:
+        await record_changes(run.journal, scope, run.encode_for(node, given.changes))
+
+
+def _apply_changes(
+    invocation: _Invocation, node: str, scope: Scope, given: NodeInput, output: Any
+) -> None:
+    """Make the changes in place of a node that has ended, with or without an output."""
+    if not given.changes:
+        return
+    run = invocation.run
+    channels = invocation.channels
+    written = dict(list_writes(output, is_root=is_root_state(channels)))
+    for change in given.changes:
+        field = change["path"][0] if len(change["path"]) == 1 else None
+        # The reducer is about to convert the added messages, and would give them random ids.
+        if "order" in change and field in written and merges_messages(channels.get(field)):
+            seed = run.seed + scope.path + b"added"
+            added = with_stable_ids({field: change["added"]}, channels, seed, lambda _: False)
+            change["added"] = added[field]
+    run.message_ids.note(given.changes)
+    try:
+        given.apply_changes()
+    except LookupError:
         run.reject(
-            f"Node {node!r} must return its updates, but it changed state[{key!r}] in place. Copy "
-            "the value first."
+            f"Node {node!r} has changed a part of its input in place that the input now lacks. The "
+            "prompt and the edges must give the same values in each execution."
         )
 
 

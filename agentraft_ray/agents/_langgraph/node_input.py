@@ -1,135 +1,269 @@
-"""The detection of a node's changes in place, which neither a replay nor a check's run repeats."""
+"""A node's changes in place, as data that a replay or a checked node's graph can apply again.
+
+LangGraph passes the values of the state by reference, so later nodes see a change that a node has
+not returned. Here, a node works on a copy, and its differences are then applied to the original.
+
+A change is a dict. Its "path" leads from the node's input to the changed part, as it was when the
+node started. Its other keys depend on that part:
+
+- A dict or record has "set" and "removed".
+- A set has "added" and "removed".
+- A list has "order", with the earlier index of each item, or None for the next item of "added".
+"""
 
 import copy
 import dataclasses
-from collections.abc import Iterator, Mapping
-from itertools import zip_longest
+import operator
+from collections import defaultdict, deque
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from langgraph.types import Overwrite
+from langgraph.graph.message import add_messages
 from pydantic import BaseModel
 
 from agentraft_ray.agents._langgraph.updates import list_writes
-from agentraft_ray.agents._langgraph.values import ROOT, find_reducer, merges_messages, read_fields
+from agentraft_ray.agents._langgraph.values import (
+    MAX_DEPTH,
+    ROOT,
+    SCALARS,
+    find_reducer,
+    merges_messages,
+    read_fields,
+    rebuild_tuple,
+)
 
-_MAX_DEPTH = 100  # No stored value is nested as deeply.
-_SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
-
-
-class _Copy:
-    """A copy of a value's containers, models and dataclasses. It shares all other objects."""
-
-    def __init__(self, value: Any) -> None:
-        self._copies: dict[int, Any] = {}
-        self._contents: list[tuple[Any, Any]] = []
-        self.value = self._copy(value, 0)
-
-    def is_changed(self, *, ignores_top: bool = False) -> bool:
-        """Return True if a part of the copy has other content than it had at first."""
-        try:
-            return any(
-                _content(part) != before
-                for part, before in self._contents
-                if not (ignores_top and part is self.value)
-            )
-        except ValueError:  # An array has replaced another value.
-            return True
-
-    def _copy(self, value: Any, depth: int) -> Any:
-        if type(value) in _SCALARS or isinstance(value, type) or depth > _MAX_DEPTH:
-            return value
-        if id(value) in self._copies:
-            return self._copies[id(value)]
-        if type(value) is tuple:
-            return tuple(self._copy(item, depth + 1) for item in value)
-        is_record = isinstance(value, BaseModel) or dataclasses.is_dataclass(value)
-        if not is_record and not isinstance(value, list | dict | set):
-            return value
-        own = self._copies[id(value)] = copy.copy(value)
-        if is_record:
-            for name, field in read_fields(value).items():
-                if type(field) not in _SCALARS:
-                    object.__setattr__(own, name, self._copy(field, depth + 1))
-        elif not isinstance(value, set):
-            for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-                own[key] = self._copy(item, depth + 1)
-        self._contents.append((own, copy.copy(_content(own))))
-        return own
-
-
-def _content(part: Any) -> Any:
-    return part if isinstance(part, list | dict | set) else read_fields(part)
-
-
-def _list_ids(messages: list[Any]) -> list[Any]:
-    return [read_fields(message).get("id") for message in messages]
+type Change = dict[str, Any]
+type ChangeLog = list[tuple[Any, Any]]
+"""Each part of a state that has been changed, with its content before that change."""
 
 
 class NodeInput:
-    """A node's own copy of the graph's state, so that a parallel node is not blamed for a change.
+    """The input of a node as it was at the node's start, whatever parallel nodes change later.
 
     Attributes:
-        state: The copy, which is passed to the node.
+        changes: The node's changes, once it has ended.
     """
 
-    def __init__(self, state: Any, channels: Mapping[str, Any]) -> None:
-        self._channels = channels
-        # Validation copies the outermost containers of a model, so LangGraph ignores their changes.
-        self._is_model = isinstance(state, BaseModel) and ROOT not in channels
-        self._fields: dict[str, _Copy] = {}
-        self._conversations: dict[str, tuple[list[Any], list[_Copy]]] = {}
-        if ROOT in channels:
-            self.state = self._copy_field(ROOT, state)
-            return
-        self.state = copy.copy(state)
-        for key, value in read_fields(state).items():
-            if key not in channels:
-                continue
-            if isinstance(state, dict):
-                self.state[key] = self._copy_field(key, value)
-            else:
-                object.__setattr__(self.state, key, self._copy_field(key, value))
+    def __init__(self, state: Any, log: ChangeLog) -> None:
+        self.changes: list[Change] = []
+        self._state = state
+        self._log = log
+        self._start = len(log)
 
-    def _copy_field(self, key: str, value: Any) -> Any:
-        if type(value) is list and merges_messages(self._channels[key]):
-            copies = [_Copy(message) for message in value]
-            messages = [message.value for message in copies]
-            self._conversations[key] = messages, copies
-            return messages
-        self._fields[key] = _Copy(value)
-        return self._fields[key].value
+    def read(self) -> Any:
+        """Return the input, which the caller must not change."""
+        return self._state if len(self._log) == self._start else self.copy().state
 
-    def find_lost_change(self, output: Any) -> str | None:
-        """Return a field with a change in place that the node's output lacks, or None."""
-        for key, field in self._fields.items():
-            ignores_top = self._is_model and isinstance(field.value, list | dict | set)
-            if field.is_changed(ignores_top=ignores_top):
-                is_replaced = find_reducer(self._channels[key]) is None
-                if not (is_replaced and list(self._writes(output, key))):
-                    return key
-        return next((key for key in self._conversations if self._loses_message(key, output)), None)
+    def copy(self) -> InputCopy:
+        """Return a copy for the node to work on."""
+        return InputCopy(self._state, self._find_earlier_contents())
 
-    def _loses_message(self, key: str, output: Any) -> bool:
-        messages, copies = self._conversations[key]
-        originals = [message.value for message in copies]
-        if self._is_model:
-            messages = originals
-        changed = [
-            message
-            for message, before in zip_longest(messages, copies)
-            if before is None or message is not before.value or before.is_changed()
-        ]
-        if not changed:
-            return False
-        returned: list[Any] = []
-        for write in self._writes(output, key):
-            if isinstance(write, Overwrite):
+    def apply_changes(self) -> None:
+        """Make the node's changes in the graph's state.
+
+        Raises:
+            LookupError: The input lacks a changed part.
+        """
+        earlier = self._find_earlier_contents()
+
+        def read_earlier(part: Any) -> Any:
+            return earlier[id(part)] if id(part) in earlier else _read_content(part)
+
+        # All paths are followed first, because one change may move the part of another.
+        targets = []
+        for change in self.changes:
+            part = self._state
+            for key in change["path"]:
+                part = read_earlier(part)[key]
+            targets.append((change, part, read_earlier(part)))
+        for change, part, before in targets:
+            content = _read_content(part)
+            self._log.append((part, content))
+            _write_content(part, _apply(change, before, content))
+            if isinstance(part, BaseModel):
+                part.model_fields_set.update(change["set"])
+
+    def list_unreturned(self, result: Any, graph: Any) -> list[Change]:
+        """Return the changes, except those to a field on which the node's result has that effect.
+
+        Args:
+            result: The node's result.
+            graph: The node's graph. A field that is not in its output may belong to its parent too.
+        """
+        if not self.changes:
+            return []
+        changed = NodeInput(self.copy().state, [])
+        changed.changes = self.changes
+        changed.apply_changes()
+        before, after = read_fields(self.read()), read_fields(changed._state)
+        writes = list_writes(result, is_root=ROOT in graph.channels)
+
+        def is_returned(change: Change) -> bool:
+            field = change["path"][0] if change["path"] else None
+            values = [value for name, value in writes if name == field]
+            if not values or field not in graph.output_channels:
                 return False
-            returned += write if isinstance(write, list) else [write]
-        # The reducer replaces a message that has a known id, and appends any other message.
-        keeps_order = _list_ids(messages[: len(originals)]) == _list_ids(originals)
-        return not keeps_order or any(message not in returned for message in changed)
+            if merges_messages(graph.channels[field]):
+                return _merge(before[field], values) == _merge(after[field], values)
+            return find_reducer(graph.channels[field]) is None
 
-    def _writes(self, output: Any, key: str) -> Iterator[Any]:
-        writes = list_writes(output, is_root=ROOT in self._channels)
-        return (value for field, value in writes if field == key)
+        return [change for change in self.changes if not is_returned(change)]
+
+    def _find_earlier_contents(self) -> dict[int, Any]:
+        return {id(part): content for part, content in reversed(self._log[self._start :])}
+
+
+class InputCopy:
+    """A copy of the containers, models and dataclasses in a node's input. It shares other objects.
+
+    Attributes:
+        state: The copy.
+    """
+
+    def __init__(self, state: Any, earlier: Mapping[int, Any]) -> None:
+        self._earlier = earlier
+        self._copies: dict[int, Any] = {}
+        self._parts: list[tuple[tuple[Any, ...], Any, Any]] = []
+        self.state = self._copy(state, ())
+
+    def list_changes(self, *, has_own_fields: bool) -> list[Change]:
+        """Return the differences from the original.
+
+        Args:
+            has_own_fields: Whether nothing else reads the outermost value, so that assignments to
+                its fields have no effect. LangGraph builds that value for each node.
+        """
+        changes = []
+        for path, part, before in self._parts:
+            if (path or not has_own_fields) and (change := _compare(before, _read_content(part))):
+                changes.append({"path": list(path), **change})
+        return changes
+
+    def _copy(self, value: Any, path: tuple[Any, ...]) -> Any:
+        if id(value) in self._copies:
+            return self._copies[id(value)]
+        if len(path) > MAX_DEPTH or not (isinstance(value, tuple) or _is_mutable(value)):
+            return value
+        content = self._earlier.get(id(value))
+        is_changed = content is not None
+        content = _read_content(value) if content is None else content.copy()
+        is_tuple = isinstance(value, tuple)
+        own = None if is_tuple else self._copies.setdefault(id(value), copy.copy(value))
+        if not isinstance(content, set):
+            for key, item in content.items() if isinstance(content, dict) else enumerate(content):
+                if type(item) not in SCALARS:
+                    content[key] = self._copy(item, (*path, key))
+                    is_changed |= content[key] is not item
+        if is_tuple:
+            return rebuild_tuple(value, content) if is_changed else value
+        if is_changed:
+            _write_content(own, content)
+        self._parts.append((path, own, content))
+        return own
+
+
+def list_added(changes: list[Change]) -> list[Any]:
+    """Return the values that changes bring into the state."""
+    return [change.get("set") or change.get("added") for change in changes]
+
+
+def _is_mutable(value: Any) -> bool:
+    if isinstance(value, list | dict | set | deque | BaseModel):
+        return True
+    return dataclasses.is_dataclass(value) and not isinstance(value, type)
+
+
+def _read_content(part: Any) -> Any:
+    """Return the items of a part as a new list, set or dict."""
+    if isinstance(part, list | tuple | deque):
+        return list(part)
+    if isinstance(part, set):
+        return set(part)
+    if isinstance(part, BaseModel):
+        return vars(part) | (part.model_extra or {})
+    return dict(read_fields(part))
+
+
+def _write_content(part: Any, content: Any) -> None:
+    if isinstance(part, list):
+        part[:] = content
+    elif isinstance(part, deque):
+        part.clear()
+        part.extend(content)
+    elif isinstance(part, set):
+        part.intersection_update(content)
+        part.update(content)
+    elif isinstance(part, dict):
+        if list(part) != list(content)[: len(part)]:
+            part.clear()
+        for key, item in content.items():
+            part[key] = item
+    else:
+        extra = part.model_extra if isinstance(part, BaseModel) else None
+        for name, item in content.items():
+            if extra is not None and name not in vars(part):
+                extra[name] = item
+            else:
+                object.__setattr__(part, name, item)
+
+
+def _compare(before: Any, after: Any) -> Change | None:
+    """Return the change between two contents of a part, without its path, or None."""
+    if isinstance(before, set):
+        return None if before == after else {"added": after - before, "removed": before - after}
+    if isinstance(before, list):
+        if _are_identical(before, after):
+            return None
+        order = _match(before, after)
+        added = [item for item, index in zip(after, order, strict=True) if index is None]
+        return {"order": order, "added": added}
+    if _are_identical(before.values(), after.values()) and list(before) == list(after):
+        return None
+    kept = [key for key in before if key in after]
+    if kept != list(after)[: len(kept)]:  # A key has moved.
+        return {"set": after, "removed": list(before)}
+    assigned = {key: it for key, it in after.items() if key not in before or it is not before[key]}
+    return {"set": assigned, "removed": [key for key in before if key not in after]}
+
+
+def _apply(change: Change, before: Any, current: Any) -> Any:
+    """Return a part's content after a change. It keeps the changes of parallel nodes."""
+    if isinstance(current, set):
+        return current - set(change["removed"]) | set(change["added"])
+    if isinstance(current, dict):
+        return {k: it for k, it in current.items() if k not in change["removed"]} | change["set"]
+    origins = _match(before, current)
+    remaining = set(origins)
+    added = iter(change["added"])
+    items = [
+        next(added) if index is None else before[index]
+        for index in change["order"]
+        if index is None or index in remaining
+    ]
+    for position, origin in enumerate(origins):
+        if origin is None:
+            items.insert(position, current[position])
+    return items
+
+
+def _are_identical(first: Any, second: Any) -> bool:
+    return len(first) == len(second) and all(map(operator.is_, first, second, strict=True))
+
+
+def _match(before: Sequence[Any], after: Iterable[Any]) -> list[int | None]:
+    """Return the earlier index of each item, or None for a new item."""
+    indexes = defaultdict[int, deque[int]](deque)
+    for index, item in enumerate(before):
+        indexes[id(item)].append(index)
+    return [indexes[id(item)].popleft() if indexes[id(item)] else None for item in after]
+
+
+def _merge(messages: Any, writes: list[Any]) -> Any:
+    """Return a conversation after some writes, without the ids that the reducer has generated."""
+    messages, writes = copy.deepcopy((messages, writes))
+    try:
+        for write in writes:
+            messages = add_messages(messages, write)
+    except ValueError, NotImplementedError:  # Such as for an `Overwrite`.
+        return object()
+    return [message.model_dump(exclude={"id"}) for message in messages]

@@ -26,6 +26,7 @@ from agentraft_ray._core.worker.journal.answers import HumanAnswer
 from agentraft_ray._folders.relocation import relocate_encoded
 from agentraft_ray._folders.value import is_unchanged
 from agentraft_ray._util.running_step import assigned
+from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._values.annotations import classes_within, is_typed_dict
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.agents._adapter import step_function
@@ -33,22 +34,23 @@ from agentraft_ray.agents._agent_run import running_agent
 from agentraft_ray.agents._edits import Editor
 from agentraft_ray.agents._langgraph.graphs import (
     UnrecordedNode,
-    check_unchanged,
     graphs_within,
+    has_own_fields,
     invoke_graph,
 )
-from agentraft_ray.agents._langgraph.node_errors import record_error
 from agentraft_ray.agents._langgraph.node_input import NodeInput
+from agentraft_ray.agents._langgraph.node_outcomes import NodeFailure, record_failure, record_writes
 from agentraft_ray.agents._langgraph.run import GraphRun
 from agentraft_ray.agents._langgraph.state_types import (
     check_fits_model,
-    find_edit_problem,
-    list_fields,
+    find_update_problem,
 )
-from agentraft_ray.agents._langgraph.updates import as_returned, as_update, is_root_state
-from agentraft_ray.agents._langgraph.visits import NodeArguments
+from agentraft_ray.agents._langgraph.store_writes import PendingStore
+from agentraft_ray.agents._langgraph.updates import CHANGES, as_returned, as_update, is_root_state
+from agentraft_ray.agents._langgraph.visits import NodeArguments, encode_for_writes
 from agentraft_ray.agents._options import AgentOptions
-from agentraft_ray.errors import OutputNotEncodable
+from agentraft_ray.agents._recorded.calls import fail
+from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
 from agentraft_ray.pipeline import StepContext, StepFunction
 from agentraft_ray.pipeline._visit import FOLDER, STATE, NodeTask, find_node_task
 
@@ -57,11 +59,29 @@ __all__ = ["Configure", "build_node_function"]
 Configure = Callable[[GraphRun, StepContext], Awaitable[tuple[RunnableConfig, Any]]]
 """A function that returns the config and the runtime context for the context of a graph's step."""
 
+_RUNTIME = "__pregel_runtime"  # The private config key from which a node receives its store.
+
 type _Graph = Pregel[Any, Any, Any, Any]
 
 
 class _Box(TypedDict):
     value: Any
+
+
+class _Call:
+    """One attempt of a node, with the changes and writes that the node has made so far."""
+
+    def __init__(self, run: GraphRun, state: Any, metadata: dict[str, Any]) -> None:
+        self.run = run
+        self.metadata = metadata
+        self.given = NodeInput(state, [])
+        self.private = self.given.copy()
+        self.store: PendingStore | None = None
+
+    def encode_writes(self, node: str) -> bytes:
+        """Return the pending writes to the store, or b"" if there are none."""
+        writes = [tuple(write) for write in self.store.writes.values()] if self.store else []
+        return self.run.encode_for(node, writes) if writes else b""
 
 
 class _BoxedNode(UnrecordedNode):
@@ -74,12 +94,23 @@ class _BoxedNode(UnrecordedNode):
         raise AssertionError("internal error: a checked node is always awaited")
 
     async def ainvoke(self, input: Any, config: Any = None, **_: Any) -> Any:  # noqa: A002 - LangChain's name
-        state, metadata = input["value"]
-        config = {**config, "metadata": {**config["metadata"], **metadata}}
+        call: _Call = input["value"]
+        config = {**config, "metadata": {**config["metadata"], **call.metadata}}
+        runtime = config["configurable"][_RUNTIME]
+        if runtime.store is not None and not isinstance(self._inner, Pregel):
+            # A retry policy gives the node another scope, but the earlier writes stay.
+            writes = call.store.writes if call.store else {}
+            call.store = PendingStore(runtime.store, call.run.journal, writes)
+            runtime = runtime.override(store=call.store)
+            config["configurable"] = {**config["configurable"], _RUNTIME: runtime}
         try:
-            return {"value": [await self._inner.ainvoke(state, config)]}
+            with assigned(var_child_runnable_config, config):
+                return {"value": [await self._inner.ainvoke(call.private.state, config)]}
         except ParentCommand as raised:  # It must not bypass the check.
             return {"value": [as_returned(raised, config)]}
+        except GraphBubbleUp:  # After an interrupt, the node starts again from its original input.
+            call.private = call.given.copy()
+            raise
 
 
 def build_node_function(
@@ -106,23 +137,27 @@ def build_node_function(
         state = run.codec.decode(inputs)[STATE]
         metadata = run.codec.decode(arguments.metadata)
         config, context = await configure(run, _as_graph_context(run, arguments))
-        # The input of a subgraph, and the argument of a `Send`, are not the state.
-        is_state = not isinstance(inner, Pregel) and isinstance(metadata["langgraph_path"][1], str)
-        private = NodeInput(state, graph.channels) if is_state else None
-        given = state if private is None else private.state
+        call = _Call(run, state, metadata)
+        if has_handler:
+            run.handled_scopes.add(run.root)
         try:
             with assigned(var_child_runnable_config, None):
-                final = await invoke_graph(alone, {"value": (given, metadata)}, config, context)
+                final = await invoke_graph(alone, {"value": call}, config, context)
         except Exception as error:
             if has_handler and not isinstance(error, GraphBubbleUp):
-                await record_error(run.journal, run.ctx.attempt, error)
+                await _pass_to_handler(call, key, error)
             raise
         [result] = final["value"]
         update = as_update(result, is_root=is_root_state(graph.channels))
-        stored = _copy_as_stored(run, key, declared, update)
-        if is_state:
+        has_fields = has_own_fields(metadata, graph.channels)
+        call.given.changes = call.private.list_changes(has_own_fields=has_fields)
+        changes = call.given.list_unreturned(result, graph) if has_fields else call.given.changes
+        stored = _copy_as_stored(
+            run, key, declared, {**update, CHANGES: changes} if changes else update
+        )
+        if has_fields and not isinstance(inner, Pregel):
             check_fits_model(update, state, graph.channels)
-        check_unchanged(run, key, private, result)
+        await _record_writes(call, key, stored)
         return stored
 
     async def edit_files(run: GraphRun, task: NodeTask, arguments: NodeArguments) -> Any:
@@ -160,9 +195,31 @@ def build_node_function(
         settings=lambda: {"node": (key, code, takes_hint)},
     )
     vars(function)["is_node"] = True
-    fields = {name: it for one in graphs_within(outermost) for name, it in list_fields(one).items()}
-    vars(function)["find_edit_problem"] = partial(find_edit_problem, fields | list_fields(graph))
+    vars(function)["find_edit_problem"] = partial(
+        find_update_problem, [*graphs_within(outermost), graph]
+    )
     return function
+
+
+async def _record_writes(call: _Call, key: str, update: dict[str, Any]) -> None:
+    run = call.run
+    ctx = run.ctx
+    writes = call.encode_writes(key)
+    # An attempt without writes must not commit those of an earlier attempt.
+    if writes or (call.store and (ctx.attempt or ctx.hint or ctx.voters)):
+        await record_writes(run.journal, ctx.attempt, encode_for_writes(run.codec, update), writes)
+
+
+async def _pass_to_handler(call: _Call, key: str, error: Exception) -> None:
+    """Record an exception for the error handler. With "raise", an outage also ends the visit."""
+    run = call.run
+    changes = call.private.list_changes(has_own_fields=False)
+    encoded = run.encode_for(key, changes) if changes else b""
+    failure = NodeFailure(error, encoded, call.encode_writes(key))
+    is_outage = run.journal.execution.failures.outage_in(error) is not None
+    await record_failure(run.journal, run.ctx.attempt, failure)
+    if is_outage and not run.waits_for_outage:
+        await fail(run.journal, NonRetryableError(f"A service is unavailable: {brief(error, 300)}"))
 
 
 def _isolate_node(outermost: _Graph, graph: _Graph, name: str) -> Any:

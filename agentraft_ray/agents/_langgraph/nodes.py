@@ -15,8 +15,12 @@ from agentraft_ray import keys
 from agentraft_ray.agents._langgraph.graphs import MIDDLEWARE_NODES, graphs_within, tools_of
 from agentraft_ray.agents._langgraph.node_step import Configure, build_node_function
 from agentraft_ray.agents._langgraph.state_types import read_entered_update
-from agentraft_ray.agents._langgraph.updates import is_root_state
-from agentraft_ray.agents._langgraph.values import describe_messages, list_message_fields
+from agentraft_ray.agents._langgraph.updates import CHANGES, is_root_state
+from agentraft_ray.agents._langgraph.values import (
+    describe_messages,
+    fingerprint,
+    list_message_fields,
+)
 from agentraft_ray.agents._langgraph.visits import CheckedNode
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.errors import InvalidConfig
@@ -101,7 +105,7 @@ def build_checked_nodes(
         # Equal messages agree in a vote, although each has a new id.
         message_keys = dict.fromkeys(list_message_fields(place.graph.channels), describe_messages)
         if settings.vote and settings.vote.key is None and message_keys:
-            vote = replace(settings.vote, key=keys.fields(**message_keys))
+            vote = replace(settings.vote, key=keys.fields(**message_keys, **{CHANGES: _describe}))
             settings = replace(settings, vote=vote)
         function = build_node_function(
             graph,
@@ -128,8 +132,14 @@ def build_checked_nodes(
             read_update=partial(read_entered_update, place.graph, place.name),
             has_handler=place.has_handler,
             is_root=is_root_state(place.graph.channels),
+            store=place.graph.store or graph.store,
         )
     return nodes
+
+
+def _describe(changes: Any, _: object) -> str:
+    """Return a vote key for changes in place that ignores the ids of messages."""
+    return fingerprint(changes).hex()
 
 
 def _list_nodes(

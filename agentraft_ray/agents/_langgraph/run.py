@@ -8,14 +8,17 @@ from typing import Any
 from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.errors import GraphBubbleUp
 
+from agentraft_ray._core.worker.journal.scopes import Scope
 from agentraft_ray._providers.hooks import ModelRequest
 from agentraft_ray._providers.registry import split_model
 from agentraft_ray._values.readable import as_json
 from agentraft_ray.agents._agent_run import AgentRun
-from agentraft_ray.agents._langgraph.values import GraphCodec
+from agentraft_ray.agents._langgraph.node_input import ChangeLog
+from agentraft_ray.agents._langgraph.values import GraphCodec, MessageIds
 from agentraft_ray.agents._langgraph.visits import Visits
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._recorded.prompts import RecordedPrompt
+from agentraft_ray.errors import OutputNotEncodable
 from agentraft_ray.pipeline import StepContext
 
 
@@ -27,7 +30,9 @@ class GraphRun(AgentRun):
     """An execution of a graph, and of the graphs that its nodes and tools invoke.
 
     Attributes:
-        seed: The source of the ids of messages.
+        seed: The source of the ids of messages. A fork shares it, because it may reuse updates.
+        change_log: The changes in place that nodes have made to the state.
+        handled_scopes: The scopes whose exceptions reach an error handler of the graph.
         graph_scopes: The scopes that only run a graph: those of the step and of subgraph nodes.
         approved: The `call_key` of each tool call that a human has approved.
         visits: The visits of the graph's checked nodes, or None if it has none.
@@ -36,7 +41,10 @@ class GraphRun(AgentRun):
     def __init__(self, ctx: StepContext, options: AgentOptions) -> None:
         super().__init__(ctx, options)
         self.codec = GraphCodec()
-        self.seed = f"{ctx.run_id} {ctx.step_name}".encode()
+        self.seed = f"{self.journal.replay.ids_of or ctx.run_id} {ctx.step_name}".encode()
+        self.message_ids = MessageIds()
+        self.change_log: ChangeLog = []
+        self.handled_scopes: set[Scope] = set()
         self.graph_scopes = {self.root}
         self.approved: set[str] = set()
         self.visits: Visits | None = None
@@ -45,6 +53,21 @@ class GraphRun(AgentRun):
     def records_tools(self) -> bool:
         """Whether the adapter wraps the tools, which holds for all LangChain tools."""
         return True
+
+    def raises_outage(self, scope: Scope) -> bool:
+        """Return True if an outage in a node goes to an error handler, instead of being awaited."""
+        is_handled = not self.handled_scopes.isdisjoint(scope.with_ancestors())
+        return is_handled and not self.waits_for_outage
+
+    def encode_for(self, node: str, value: Any) -> bytes:
+        """Encode a part of a node's outcome, or fail the step."""
+        try:
+            return self.codec.encode(value)
+        except OutputNotEncodable as error:
+            self.reject(
+                f"The output of node {node!r} cannot be recorded: {error}. Keep clients and other "
+                "resources in context=."
+            )
 
     def find_agent_name(self) -> str:
         """Return the name that the calling agent has in `create_agent`, or else its node's name."""

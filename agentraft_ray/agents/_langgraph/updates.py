@@ -16,7 +16,9 @@ from agentraft_ray.agents._langgraph.values import ROOT, read_fields
 from agentraft_ray.pipeline._visit import MIN_QUOTED_CHARS
 
 __all__ = [
+    "CHANGES",
     "GOTO",
+    "PARTS",
     "RESERVED_KEYS",
     "GeneratedValues",
     "as_node_result",
@@ -26,10 +28,11 @@ __all__ = [
     "list_writes",
 ]
 
+CHANGES = "__changes__"  # The changes in place that the rest of the update does not cover.
 GOTO = "__goto__"
 _GRAPH = "__graph__"
-_PARTS = "__parts__"  # The updates of a node that returns several commands.
-RESERVED_KEYS = frozenset({GOTO, _GRAPH, _PARTS})
+PARTS = "__parts__"  # The updates of a node that returns several commands.
+RESERVED_KEYS = frozenset({CHANGES, GOTO, _GRAPH, PARTS})
 _MAX_DEPTH = 32
 
 
@@ -53,7 +56,7 @@ def as_update(result: Any, *, is_root: bool) -> dict[str, Any]:
     """
     if isinstance(result, list | tuple) and any(isinstance(part, Command) for part in result):
         parts = [as_update(part, is_root=is_root) for part in result]
-        return parts[0] if len(parts) == 1 else {_PARTS: parts}
+        return parts[0] if len(parts) == 1 else {PARTS: parts}
     if isinstance(result, Command):
         return _command_as_update(result)
     if result is None:
@@ -73,7 +76,7 @@ def list_writes(result: Any, *, is_root: bool) -> list[tuple[str, Any]]:
     pending = [as_update(result, is_root=is_root)]
     writes: list[tuple[str, Any]] = []
     for update in pending:
-        pending += update.get(_PARTS, ())
+        pending += update.get(PARTS, ())
         writes += update.items()
     return writes
 
@@ -86,7 +89,7 @@ def _command_as_update(command: Command[Any]) -> dict[str, Any]:
     if len(dict(writes)) == len(writes):
         return {**dict(writes), **route}
     # A reducer receives each write of a field.
-    return {_PARTS: [*({field: value, **graph} for field, value in writes), route]}
+    return {PARTS: [*({field: value, **graph} for field, value in writes), route]}
 
 
 def _describe_target(target: Any) -> Any:
@@ -98,8 +101,8 @@ def _describe_target(target: Any) -> Any:
 
 def as_node_result(update: Mapping[str, Any]) -> Any:
     """Return the result of a node for a value of `as_update`."""
-    if _PARTS in update:
-        parts = map(as_node_result, update[_PARTS])
+    if PARTS in update:
+        parts = map(as_node_result, update[PARTS])
         return [part if isinstance(part, Command) else Command(update=part) for part in parts]
     fields = {key: value for key, value in update.items() if key not in (GOTO, _GRAPH)}
     written = fields.get(ROOT, fields or None)

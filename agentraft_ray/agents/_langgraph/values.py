@@ -28,6 +28,8 @@ from agentraft_ray.agents._results import ResultCodec
 from agentraft_ray.errors import OutputNotEncodable
 
 ROOT = "__root__"  # the only channel of a state that has no fields
+MAX_DEPTH = 100  # No stored value is nested as deeply.
+SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
 _GENERATED_ID = re.compile(r"lc_[0-9a-f-]{36}")
 _NewId = Callable[[BaseMessage], str | None]
 
@@ -115,6 +117,68 @@ def with_stable_ids(
         )
 
     return with_ids(update, channels, new_id)
+
+
+class MessageIds:
+    """The ids of the messages in one execution of a graph.
+
+    A message receives a random id when it is created. The log has the ids in the output of a node.
+    A prompt and an edge create their messages again in each execution, so those ids are replaced.
+    """
+
+    def __init__(self) -> None:
+        self._ids: dict[str | None, str | None] = {}
+
+    def note(self, value: Any) -> None:
+        """Keep the ids in a value, because a replay has the same ids."""
+
+        def keep(message: BaseMessage) -> str | None:
+            self._ids.setdefault(message.id, message.id)
+            return message.id
+
+        _with_nested_ids(value, keep, 0)
+
+    def renew(self, value: Any, seed: bytes) -> Any:
+        """Return a value with stable ids in place of its other generated ids."""
+        counter = itertools.count()
+
+        def new_id(message: BaseMessage) -> str | None:
+            number = next(counter)
+            if message.id not in self._ids and _is_generated(message.id):
+                stable = _stable_id(seed, b"nested", b"%d" % number)
+                self._ids |= {message.id: stable, stable: stable}
+            return self._ids.get(message.id, message.id)
+
+        return _with_nested_ids(value, new_id, 0)
+
+
+def _with_nested_ids(value: Any, new_id: _NewId, depth: int) -> Any:
+    """Return a value with its message ids assigned by `new_id`. Only changed parts are copied."""
+    if type(value) in SCALARS or isinstance(value, type) or depth > MAX_DEPTH:
+        return value
+    if isinstance(value, BaseMessage):
+        message_id = new_id(value)
+        return value if message_id == value.id else value.model_copy(update={"id": message_id})
+    if isinstance(value, Send):  # It is only ever noted.
+        _with_nested_ids(value.arg, new_id, depth + 1)
+        return value
+    if isinstance(value, list | tuple):
+        items = [_with_nested_ids(item, new_id, depth + 1) for item in value]
+        if all(map(operator.is_, items, value, strict=True)):
+            return value
+        return rebuild_tuple(value, items) if isinstance(value, tuple) else items
+    own = value
+    for key, field in read_fields(value).items():
+        if (new := _with_nested_ids(field, new_id, depth + 1)) is not field:
+            own = copy.copy(value) if own is value else own
+            (operator.setitem if isinstance(own, dict) else object.__setattr__)(own, key, new)
+    return own
+
+
+def rebuild_tuple(original: tuple[Any, ...], items: list[Any]) -> tuple[Any, ...]:
+    """Return a tuple with other items. A named tuple keeps its class."""
+    rebuilt: tuple[Any, ...] = getattr(original, "_make", tuple)(items)
+    return rebuilt
 
 
 def with_ids(update: Any, channels: Mapping[str, Any], new_id: _NewId) -> Any:

@@ -9,22 +9,34 @@ from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 from langchain_core.runnables import RunnableConfig
+from langgraph.store.base import BaseStore, PutOp
 
 from agentraft_ray._core.protocol.data.records import CallRecorded
 from agentraft_ray._core.protocol.state.journal import enclosing_paths
 from agentraft_ray._core.protocol.state.nodes import find_latest_visit, node_name
 from agentraft_ray._core.worker.effects.node_call import NodeInputs, NodeSpec, VisitResult
+from agentraft_ray._core.worker.journal.bridges import Bridge
+from agentraft_ray._core.worker.journal.call import CallSpec
+from agentraft_ray._core.worker.journal.delivery import IDLE_TICK_S
 from agentraft_ray._core.worker.journal.scopes import Scope
 from agentraft_ray._folders.relocation import relocate_encoded
 from agentraft_ray._folders.scanning import CopyState
 from agentraft_ray._folders.value import Folder
+from agentraft_ray._util.blocking import maybe_await
 from agentraft_ray._util.identity import digest, digest_of_parts
 from agentraft_ray._util.workdirs import NEUTRAL
+from agentraft_ray._values.codec import Codec
 from agentraft_ray.agents._agent_run import AgentRun
-from agentraft_ray.agents._langgraph.node_errors import read_error
+from agentraft_ray.agents._langgraph.node_input import Change, NodeInput
+from agentraft_ray.agents._langgraph.node_outcomes import read_failure, read_writes
 from agentraft_ray.agents._langgraph.undeclared import ActingVisit, DirectActions
-from agentraft_ray.agents._langgraph.updates import GeneratedValues, as_node_result, as_update
-from agentraft_ray.agents._recorded.calls import fail, label
+from agentraft_ray.agents._langgraph.updates import (
+    CHANGES,
+    GeneratedValues,
+    as_node_result,
+    as_update,
+)
+from agentraft_ray.agents._recorded.calls import fail, invoke, label
 from agentraft_ray.agents._recorded.hints import describe_effects
 from agentraft_ray.errors import CallFailed, NonRetryableError, OutputNotEncodable, OutputRejected
 from agentraft_ray.pipeline import Pipeline
@@ -46,6 +58,7 @@ class CheckedNode(NamedTuple):
         read_update: See `ActingVisit`.
         has_handler: Whether the graph handles the node's errors.
         is_root: Whether the state of its graph is a single value.
+        store: The store that the node receives, or None.
     """
 
     pipeline: Pipeline
@@ -54,12 +67,14 @@ class CheckedNode(NamedTuple):
     read_update: Callable[[str], dict[str, Any]]
     has_handler: bool
     is_root: bool
+    store: BaseStore | None
 
 
 class DraftResult(NamedTuple):
     """The result of a node that has run in the graph's step, and the files before that."""
 
     result: Any
+    changes: list[Change]
     files_before: CopyState | None
 
 
@@ -104,6 +119,12 @@ class NodePlace(NamedTuple):
         return f"{self.key}/{node}" if self.key else node
 
 
+class _Accusation(NamedTuple):
+    accuser: NodePlace
+    blamed: str
+    finding: OutputRejected
+
+
 class Visits:
     """The visits of checked nodes in one execution of a graph.
 
@@ -128,6 +149,9 @@ class Visits:
         self._supersteps: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
         self._direct_actions = DirectActions(run.journal)
         self._verified: list[NodePlace] = []
+        self._open: list[NodePlace] = []  # The visits whose child runs have not ended.
+        self._running_functions: set[Scope] = set()  # The nodes that run in the graph's step.
+        self._accusations: list[_Accusation] = []
         self._repaired: dict[NodePlace, bytes] = {}  # The digest of each new update.
 
     def enter(self, graph: NodePlace, node: str, superstep: int, path: Any) -> NodePlace:
@@ -147,11 +171,17 @@ class Visits:
         self, place: NodePlace, scope: Scope, work: Callable[[], Awaitable[Any]]
     ) -> Any:
         """Run a node's function in the graph's step. Ask first if that could repeat an action."""
+        if self._accusations:  # The node might act on the blamed update.
+            await self._go_back()
         node = self.find_node(place)
-        if node is None or not node.may_act_directly:
-            return await work()
-        visit = ActingVisit(place.key, place.name, node.read_update)
-        return await self._direct_actions.run(visit, scope, work)
+        self._running_functions.add(scope)
+        try:
+            if node is None or not node.may_act_directly:
+                return await work()
+            visit = ActingVisit(place.key, place.name, node.read_update)
+            return await self._direct_actions.run(visit, scope, work)
+        finally:
+            self._running_functions.remove(scope)
 
     def without_limits(self, graph: NodePlace, nodes: dict[str, Any]) -> dict[str, Any]:
         """Return a graph's nodes without the retry policies and timeouts of their child runs."""
@@ -191,14 +221,20 @@ class Visits:
         self,
         place: NodePlace,
         scope: Scope,
-        state: Any,
+        given: NodeInput,
         config: RunnableConfig,
         draft: DraftResult | None,
     ) -> Any:
-        """Return a visit's verified result. Without a `draft`, the child run calls the node."""
+        """Return a visit's verified result, and set `given.changes`.
+
+        Without a `draft`, the child run calls the node.
+        """
+        codec = self._run.codec
         journal = self._run.journal
         node = self._nodes[place.key]
         drafted = None if draft is None else as_update(draft.result, is_root=node.is_root)
+        if drafted is not None and draft and draft.changes:
+            drafted = {**drafted, CHANGES: draft.changes}
         notice = ""
         if journal.has_earlier_effects and not (
             node.acts or journal.execution.has_result(scope.path)
@@ -208,17 +244,31 @@ class Visits:
             node.pipeline,
             label(place.name),
             takes_hint=not node.acts,
-            encode=functools.partial(self._encode, place, state, config, drafted, notice),
+            encode=functools.partial(self._encode, place, given, config, drafted, notice),
             before_draft=draft and draft.files_before,
             find_blamed=lambda name: find_latest_visit(name, self._list_earlier(place)),
         )
+        self._open.append(place)
         try:
-            result: VisitResult = await journal.visit(scope, spec)
+            try:
+                result: VisitResult = await journal.visit(scope, spec)
+            finally:
+                self._open.remove(place)
         except CallFailed as failure:
-            await self._end_attempt(place, node, failure)
-            if (error := await read_error(journal, failure.fields.get("call", ""))) is not None:
-                raise error from failure
-            raise
+            await self._end_attempt(place, scope, node, failure)
+            if (own := await read_failure(journal, failure.fields.get("call", ""))) is None:
+                raise
+            given.changes = codec.decode(own.changes) if own.changes else []
+            if own.writes:
+                await self._write_to_store(node, _locate_writes(scope, b""), own.writes)
+            raise own.error from failure
+        if node.store is not None:
+            update = encode_for_writes(codec, result.output)
+            at = _locate_writes(scope, update)
+            is_written = journal.execution.has_result(at.path)
+            writes = b"" if is_written else await read_writes(journal, result.run_id, update)
+            if is_written or writes:
+                await self._write_to_store(node, at, writes)
         if notice and await self._has_shown(result.run_id, notice):
             await journal.host.run(journal.history.show_earlier())
         self._verified.append(place)
@@ -226,12 +276,24 @@ class Visits:
             self._repaired[place] = digest(
                 relocate_encoded(self._run.codec.encode(result.output), NEUTRAL)
             )
-        return as_node_result(result.output)
+        update = dict(result.output)
+        given.changes = update.pop(CHANGES, None) or []
+        return as_node_result(update)
+
+    async def _write_to_store(self, node: CheckedNode, scope: Scope, writes: bytes) -> None:
+        """Pass a visit's writes to the store. A replay skips them, as for any finished node."""
+
+        async def write() -> None:
+            assert node.store is not None
+            await node.store.abatch([PutOp(*fields) for fields in self._run.codec.decode(writes)])
+
+        spec = CallSpec(name="the store", fn=write, uses_files=False)
+        await invoke(self._run.journal, scope, spec)
 
     def _encode(
         self,
         place: NodePlace,
-        state: Any,
+        node_input: NodeInput,
         config: RunnableConfig,
         drafted: Any,
         notice: str,
@@ -239,7 +301,7 @@ class Visits:
     ) -> NodeInputs:
         run = self._run
         codec = run.codec
-        given = {**run.ctx.task.inputs, STATE: state}
+        given = {**run.ctx.task.inputs, STATE: node_input.read()}
         if folders is not None:
             before, after = folders
             given[FOLDER] = before
@@ -283,20 +345,22 @@ class Visits:
         earlier = [other for other in self._verified if other.precedes(place)]
         return [label(other.name) for other in sorted(earlier, key=lambda other: other.trail)]
 
-    async def _end_attempt(self, place: NodePlace, node: CheckedNode, failure: CallFailed) -> None:
+    async def _end_attempt(
+        self, place: NodePlace, scope: Scope, node: CheckedNode, failure: CallFailed
+    ) -> None:
         """End the step for a visit that has failed, unless the graph has a handler for that.
 
         The error is not raised in the graph, whose retry policies would request the visit again.
         """
         cause = failure.__cause__
         if isinstance(cause, OutputRejected) and cause.blame:
-            await self._blame(place, cause)
+            await self._blame(place, scope, cause)
         if not node.has_handler:
             if node.may_act_directly:  # An ordinary retry would verify the same update again.
                 failure.args = (f"{failure} For another update, retry with fresh=True (--fresh).",)
             await fail(self._run.journal, failure)
 
-    async def _blame(self, accuser: NodePlace, finding: OutputRejected) -> NoReturn:
+    async def _blame(self, accuser: NodePlace, scope: Scope, finding: OutputRejected) -> NoReturn:
         run = self._run
         earlier = self._list_earlier(accuser)
         blamed = find_latest_visit(finding.blame or "", earlier)
@@ -308,12 +372,45 @@ class Visits:
                 f"finding was: {finding.hint}"
             )
             await fail(run.journal, NonRetryableError(problem))
-        check = finding.fields.get("verifier")
-        source = f"node {accuser.name} ({check})" if check else f"node {accuser.name}"
+        self._accusations.append(_Accusation(accuser, blamed, finding))
+        [target, *_] = (place for place in self._verified if label(place.name) == blamed)
+        execution = run.journal.execution
+
+        async def await_other_accusers(bridge: Bridge) -> None:
+            # A checked node cannot act, so it may end first. Any other node is stopped at once.
+            with execution.track_open_call(bridge, scope):
+                while any(map(target.precedes, self._open.copy())) and not (
+                    self._running_functions or execution.is_pausing
+                ):
+                    await bridge.on_host(execution.sleep(IDLE_TICK_S))
+
+        await maybe_await(run.journal.host.enter(await_other_accusers))
+        await self._go_back()
+
+    async def _go_back(self) -> NoReturn:
+        """End the attempt with the first blame, and with the hints of all its accusers."""
+        blamed = self._accusations[0].blamed
+        accusations = [other for other in self._accusations if other.blamed == blamed]
+        accusations.sort(key=lambda accusation: accusation.accuser.trail)
+        reasons = []
+        for accuser, _, finding in accusations:
+            check = finding.fields.get("verifier")
+            source = f"node {accuser.name} ({check})" if check else f"node {accuser.name}"
+            reasons.append(f"{source}: {finding.hint}")
         rejection = OutputRejected(
-            f"{source}: {finding.hint}",
-            hint=finding.hint,
-            blame=f"{run.ctx.step_name}/{blamed}",
-            error_type=finding.error_type,
+            " ".join(reasons),
+            hint="\n".join(dict.fromkeys(accusation.finding.hint for accusation in accusations)),
+            blame=f"{self._run.ctx.step_name}/{blamed}",
+            error_type=accusations[0].finding.error_type,
         )
-        await fail(run.journal, rejection)
+        await fail(self._run.journal, rejection)
+
+
+def encode_for_writes(codec: Codec, update: Mapping[str, Any]) -> bytes:
+    """Return the encoding by which a graph finds the writes that belong to an update."""
+    return codec.encode({name: value for name, value in update.items() if name != FOLDER})
+
+
+def _locate_writes(visit: Scope, update: bytes) -> Scope:
+    """Return the scope of a visit's writes. A replay hides the calls inside the visit's own."""
+    return visit.ancestors[0].child(b"writes", visit.path, digest(update))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from operator import attrgetter
 from typing import NamedTuple
 
 from agentraft_ray._core.log.traces import traced_call
@@ -36,13 +37,21 @@ class Speaker(NamedTuple):
         agent: The name of the framework's agent or node, or "".
         system_id: The `TracedCall.system_id` of the request.
         request: The `RecordedPrompt.identity` of the request.
-        is_in_node: Whether the request is made by a graph's node, whose reply may be intermediate.
+        is_in_node: Whether the reply may be intermediate, as that of a graph's node.
     """
 
     agent: str
     system_id: str
     request: bytes
     is_in_node: bool
+
+
+class Opening(NamedTuple):
+    """The first request of a conversation. `request` is its `CallRecorded.arguments`."""
+
+    request: bytes
+    system_id: str
+    has_system: bool
 
 
 class _Reply(NamedTuple):
@@ -145,10 +154,51 @@ def _narrow(replies: list[_Reply], speaker: Speaker) -> list[_Reply]:
     return [reply for reply in own if reply.conversation in same] or own
 
 
-def is_one_conversation(openings: Sequence[CallRecorded]) -> bool:
-    """Return True if these first calls are tries of one request, of which at most one succeeded."""
-    answered = sum(record.error is None for record in openings)
-    return answered <= 1 == len({record.arguments for record in openings})
+async def takes_hint(journal: StepJournal, opening: Opening, earlier: Sequence[Opening]) -> bool:
+    """Return True if a conversation of a recorded function is to receive the hint of a rejection.
+
+    That is the conversation whose reply was the output. If the step has changed or combined its
+    replies, it is the last conversation, and any other that has the same system prompt.
+
+    Args:
+        journal: The step's journal.
+        opening: The first request of the conversation.
+        earlier: The first requests of the execution's earlier conversations.
+    """
+    draft = journal.replay.draft
+    records = await journal.records_at(journal.replay.rejected_calls)
+    openings = [record for record in records if record.arguments.startswith(OPENING)]
+    if not openings:  # A fork has the reviewer's note, but not the rejected calls.
+        return bool(journal.replay.notes) and not earlier
+    answered = [record for record in openings if record.error is None and record.details]
+    if len(answered) <= 1 == len({record.arguments for record in openings}):
+        return not earlier
+    if openings[-1].error is not None and openings[-1].details:  # Its reply was unusable.
+        answered.append(openings[-1])
+    replies = [_read_reply(it) for it in records if it.details and it.details.conversation]
+    if (
+        not replies
+        or (own := _find_counterpart([*map(_read_reply, answered)], opening, earlier)) is None
+    ):
+        return False
+    ctx = journal.host.ctx
+    if authors := [reply for reply in replies if draft and _is_in_output(reply.text, draft, ctx)]:
+        return own.conversation in {reply.conversation for reply in authors}
+    last = replies[-1]
+    is_sibling = opening.has_system and own.system_id == last.system_id
+    return is_sibling or own.conversation == last.conversation
+
+
+def _find_counterpart(
+    rejected: list[_Reply], opening: Opening, earlier: Sequence[Opening]
+) -> _Reply | None:
+    """Return the first call of the rejected conversation that a new one repeats, or None."""
+    # A request may contain an earlier reply, which differs in the retry.
+    for read_key in (attrgetter("request"), attrgetter("system_id"), lambda _: None):
+        if similar := [reply for reply in rejected if read_key(reply) == read_key(opening)]:
+            number = sum(read_key(other) == read_key(opening) for other in earlier)
+            return similar[min(number, len(similar) - 1)]
+    return None
 
 
 async def describe_earlier_results(journal: StepJournal) -> str:

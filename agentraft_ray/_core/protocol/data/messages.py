@@ -823,6 +823,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         is_stopped: See `Journal`.
         tool_results: The step's entry in `RunState.tool_results`.
         kept_tool_keys: The `CallRecorded.key` of each such result that the journal has.
+        ids_of: See `RunAdmitted`.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -858,6 +859,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_stopped: bool = False
     tool_results: tuple[int, ...] = ()
     kept_tool_keys: tuple[bytes, ...] = ()
+    ids_of: str = ""
 
 
 class RunStep(_Event, frozen=True):

@@ -108,6 +108,7 @@ class RunAdmitted(_Record, frozen=True, tag="admitted"):
         former_policies: Unused. Only 0.7 has written it.
         on_reject: See `OnReject`.
         copy_of: For a collected row, the id of the original run and the length of the copy.
+        ids_of: The run from which a fork derives the ids of its messages, or "" for itself.
     """
 
     run: str
@@ -130,6 +131,7 @@ class RunAdmitted(_Record, frozen=True, tag="admitted"):
     former_policies: tuple[bytes, ...] = ()
     on_reject: OnReject = "retry"
     copy_of: tuple[str, int] | None = None
+    ids_of: str = ""
 
 
 class OwnerClaimed(_Record, frozen=True, tag="claimed"):

@@ -49,6 +49,7 @@ def apply_run_admitted(state: RunState, record: RunAdmitted) -> None:
     state.retried_at = 0.0 if record.forked_from is None else record.at
     state.copy_of = record.copy_of
     state.keys_of = record.keys_of
+    state.ids_of = record.ids_of
     if record.rechecked:
         state.rechecked = frozenset(record.rechecked)
         state.on_reject = record.on_reject

@@ -123,6 +123,7 @@ def build_replay(run: Run, attempt: Attempt) -> Replay:
         is_stopped=journal is not None and journal.is_stopped,
         tool_results=tuple(state.tool_results.get(step, ())),
         kept_tool_keys=() if journal is None else journal.list_keys(),
+        ids_of=state.ids_of,
     )
 
 

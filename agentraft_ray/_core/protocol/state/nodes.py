@@ -46,11 +46,26 @@ def node_key(visit: str) -> str:
 def find_latest_visit(name: str, visits: Iterable[str]) -> str | None:
     """Return the visit that a blame names, or None. A node's name means its latest visit.
 
+    The index of a parallel task may be omitted, unless several tasks of one round match.
+
     >>> find_latest_visit("a", ["a#9", "a#10", "b#1"])
     'a#10'
+    >>> find_latest_visit("sub/a", ["sub#1[0]/a#1", "sub#1[1]/a#1", "sub#2[0]/a#1"])
+    'sub#2[0]/a#1'
+    >>> print(find_latest_visit("sub/a", ["sub#1[0]/a#2", "sub#1[1]/a#1"]))
+    None
     """
-    matches = [visit for visit in visits if name in (visit, node_name(visit))]
-    return max(matches, key=lambda visit: [*map(int, _VISIT_NUMBER.findall(visit))], default=None)
+    matches = [visit for visit in visits if name in (visit, node_name(visit), node_key(visit))]
+    if not matches:
+        return None
+    latest = max(matches, key=lambda visit: [*map(int, _VISIT_NUMBER.findall(visit))])
+    parts = latest.split("/")
+    for visit in matches:
+        pairs = zip(parts, visit.split("/"), strict=False)
+        own, other = next((pair for pair in pairs if pair[0] != pair[1]), ("", "-"))
+        if own.partition("[")[0] == other.partition("[")[0]:
+            return None
+    return latest
 
 
 def visit_status(record: CallRecorded) -> VisitStatus:

@@ -160,6 +160,7 @@ class RunState:
         "head",
         "histories",
         "holders",
+        "ids_of",
         "impact",
         "in_flight",
         "index",
@@ -231,7 +232,7 @@ class RunState:
         self.admitted_at = 0.0
         self.forked_from: tuple[str, int] | None = None
         self.copy_of: tuple[str, int] | None = None
-        self.keys_of = ""
+        self.keys_of = self.ids_of = ""
         self.committed = 0
         self.ready: set[int] = set()
         self.histories: dict[int, StepHistory] = {}  # for the whole run

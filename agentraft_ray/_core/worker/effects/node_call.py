@@ -135,6 +135,7 @@ class NodeCall(ChildCall):
         self._node = node
         self._graph_pipeline = graph_pipeline
         self._writer = writer
+        self._is_reopened = False
 
     @property
     def uses_files(self) -> bool:
@@ -187,6 +188,9 @@ class NodeCall(ChildCall):
 
     def is_outdated(self, record: CallRecorded, position: int) -> bool:
         """Return True also for a blame, because the step may be unable to go back by now."""
+        if record.kind == "run" and record.id in self._history.known:
+            revision = self._revision(record)
+            self._is_reopened = bool(revision.blame or revision.is_check)
         is_blame = record.error is not None and record.error.fields.get("kind") == BLAME_OF_NODE
         return is_blame or super().is_outdated(record, position)
 
@@ -196,8 +200,10 @@ class NodeCall(ChildCall):
         history.note_request(self.id, self.scope)
         known = history.known.get(self.id)
         earlier = None if known is None else await self.execution.read(known.position)
-        # A waiting visit continues even if its input has a part that differs in each execution.
-        is_continued = earlier and earlier.path == self.scope.path and self._is_resumed(earlier)
+        # The input may have a part that differs in each execution, such as a random id. That does
+        # not renew a visit that waits, is blamed or is only checked again.
+        is_in_place = earlier is not None and earlier.path == self.scope.path
+        is_continued = earlier and is_in_place and (self._is_reopened or self._is_resumed(earlier))
         self._replaces = bool(earlier and earlier.key != self._child.key and not is_continued)
         if earlier is None:
             await self._store_inputs()
