@@ -48,7 +48,7 @@ from agentraft_ray.agents._langgraph.values import (
     with_ids,
     with_stable_ids,
 )
-from agentraft_ray.agents._langgraph.visits import DraftResult, NodePlace
+from agentraft_ray.agents._langgraph.visits import DraftResult, NodePlace, Visits
 from agentraft_ray.agents._recorded.calls import invoke, label
 from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
 

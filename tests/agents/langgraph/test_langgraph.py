@@ -880,7 +880,7 @@ async def test_finished_node_does_not_write_to_store_again() -> None:
     assert len(store.search(("notes",))) == 1
 
 
-async def test_in_place_state_change_fails_unless_node_returns_it() -> None:
+async def test_change_in_place_is_replayed() -> None:
     def append_and_return(state: MessagesState) -> MessagesState:
         state["messages"].append(AIMessage("Done."))
         return state
@@ -890,10 +890,8 @@ async def test_in_place_state_change_fails_unless_node_returns_it() -> None:
         output=lambda state: [message.content for message in state["messages"]],
     )
     assert (await check_exact(step)).output == ["Work.", "Done."]
-    assert_final(
-        await run(step_of(chain(lambda state: state["log"].append(1)))),
-        "changed state['log'] in place",
-    )
+    graph = chain(lambda state: state["log"].append(1), lambda state: {"value": len(state["log"])})
+    assert (await check_exact(step_of(graph))).output["log"] == [1]
 
 
 # --- interrupts ---

@@ -100,13 +100,61 @@ async def test_hint_stays_in_its_place(shop: Shop) -> None:
 
 @pytest.mark.parametrize(
     ("prompts", "hints"),
-    [(["Plan", "Write"], [0, 0]), (["Plan", "Write {}"], [0, 1]), (["Write {}"], [1])],
+    [
+        (["Plan", "Write"], [0, 1]),
+        (["Plan", "Write {}"], [0, 1]),
+        (["Plan {}", "Write"], [1, 0]),
+        (["Write {}"], [1]),
+    ],
 )
-async def test_hint_is_left_to_the_step(shop: Shop, prompts: list[str], hints: list[int]) -> None:
+async def test_last_request_has_the_hint_unless_the_step_passes_it(
+    shop: Shop, prompts: list[str], hints: list[int]
+) -> None:
     loop = loops.chat(shop)
     shop.server.script, shop.rejections = lambda _: Reply(text=f"Draft {len(shop.sent)}"), 1
     await shop.run(recorded(lambda ctx: [loop(text.format(ctx.hint)) for text in prompts]))
     assert [text.count(HINT) for text in shop.sent[len(prompts) :]] == hints
+
+
+@pytest.mark.parametrize("author", range(3))
+async def test_hint_reaches_the_request_that_wrote_the_output(shop: Shop, author: int) -> None:
+    loop = loops.chat(shop)
+    shop.server.script, shop.rejections = lambda _: Reply(text=f"Draft {len(shop.sent)}"), 1
+
+    def step(_: StepContext) -> str:
+        replies = [GOAL]
+        for _number in range(3):
+            replies.append(loop(f"Improve {replies[-1]}"))
+        return replies[1 + author]
+
+    await shop.run(recorded(step))
+    assert [HINT in text for text in shop.sent[3:]] == [number == author for number in range(3)]
+    assert f"Draft {1 + author}" in shop.sent[3 + author]
+
+
+@pytest.mark.parametrize("is_model_first", [False, True])
+async def test_parallel_lookup_does_not_hide_a_parse_error(
+    shop: Shop, is_model_first: bool
+) -> None:
+    async def step(ctx: StepContext) -> int:
+        has_returned = asyncio.Event()
+
+        async def produce(value: str, is_first: bool) -> str:
+            if not is_first:
+                await has_returned.wait()
+            return value
+
+        async def call(value: str, is_first: bool, kind: Any) -> str:
+            result = await ctx.call(produce, value, is_first, name=kind, kind=kind)
+            has_returned.set()
+            return result
+
+        reply = call("3" if ctx.hint else "three", is_model_first, "model")
+        count, price = await asyncio.gather(reply, call("20", not is_model_first, "tool"))
+        return int(count) * int(price)
+
+    result = await shop.run(step)
+    assert (result.output, result.steps[0].attempts) == (60, 2)
 
 
 @pytest.mark.parametrize(

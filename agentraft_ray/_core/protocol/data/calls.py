@@ -164,6 +164,8 @@ class ChildInfo(LogValue, frozen=True):
         is_node: Whether the child is the visit of a checked node; see `NodeVisit`.
         attempts: For such a visit, the attempts of this run, also for `rejections` and `cost`.
         verdict_by: For such a visit, the verifier of its latest verdict, or "".
+        first_output: For such a visit, the digest of its first run's output if all later runs have
+            only checked it again, or b"".
     """
 
     name: str
@@ -185,6 +187,7 @@ class ChildInfo(LogValue, frozen=True):
     rejections: int = 0
     cost: Cost = FREE
     verdict_by: str = ""
+    first_output: bytes = b""
 
 
 class CallDetails(LogValue, frozen=True):

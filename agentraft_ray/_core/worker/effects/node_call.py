@@ -22,6 +22,7 @@ from agentraft_ray._core.log.node_inputs import (
 )
 from agentraft_ray._core.log.reopening import reopen
 from agentraft_ray._core.log.traces import CallReader
+from agentraft_ray._core.protocol.data.calls import ChildInfo
 from agentraft_ray._core.protocol.data.messages import CallEvent, CheckBlame
 from agentraft_ray._core.protocol.data.records import CallRecorded
 from agentraft_ray._core.protocol.data.values import BLAME_OF_NODE, Payload, TaskRecord
@@ -33,7 +34,7 @@ from agentraft_ray._core.worker.journal.recording import encode_node_calls
 from agentraft_ray._folders.scanning import CopyState
 from agentraft_ray._folders.value import Folder
 from agentraft_ray._result import RunResult
-from agentraft_ray._util.identity import child_record_id
+from agentraft_ray._util.identity import child_record_id, digest
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.pipeline._task import stored_enums
@@ -136,6 +137,7 @@ class NodeCall(ChildCall):
         self._graph_pipeline = graph_pipeline
         self._writer = writer
         self._is_reopened = False
+        self._output_digest = b""
 
     @property
     def uses_files(self) -> bool:
@@ -149,7 +151,22 @@ class NodeCall(ChildCall):
         source = self._source
         info = source.child if source else self.details and self.details.child
         run_id = source.name if source else self.spec.name
-        return VisitResult(output, run_id, has_run_again=bool(info and info.generation))
+        has_run_again = bool(info and info.generation and info.first_output != self._output_digest)
+        return VisitResult(output, run_id, has_run_again)
+
+    def _unwrap(self, outcome: CallOutcome) -> Any:
+        self._output_digest = digest(outcome.data)
+        return super()._unwrap(outcome)
+
+    def _new_info(self, earlier: CallRecorded | None) -> ChildInfo:
+        """Describe a new child run. A further check of an update does not make later nodes run."""
+        info = super()._new_info(earlier)
+        if earlier is None or earlier.child is None or not self._child.replay.checks_children:
+            return info
+        first = earlier.child.first_output
+        if not earlier.generation and earlier.error is None and earlier.output:
+            first = digest(earlier.output.data or b"")
+        return replace(info, first_output=first)
 
     async def produce(self) -> CallOutcome:
         """Encode the node's inputs, and run or reuse its child run."""

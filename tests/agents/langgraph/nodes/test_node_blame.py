@@ -1,11 +1,14 @@
 """A check sends a graph back to an earlier node."""
 
 import asyncio
+import threading
+import uuid
 from collections import Counter
 from typing import TypedDict
 
 import pytest
 from langgraph.graph import START, StateGraph
+from langgraph.types import Send
 
 from agentraft_ray import OutputRejected, Pipeline, Step, Task
 from agentraft_ray.agents import Node
@@ -15,6 +18,7 @@ from tests.agents.langgraph.nodes.graphs import (
     assert_failed,
     blaming,
     build_loop,
+    build_map,
     build_single,
     find_waiting,
     graph_step,
@@ -169,6 +173,68 @@ async def test_node_of_a_subgraph_blames_its_neighbour(model):
     model.errs("a")
     graph = build_single(model.chain(c=None))
     assert read_output(await run(graph, {"a/a": None, "a/b": blaming("a/a")}))["b"] == "b(good)"
+
+
+async def test_name_in_checks_means_the_visit_in_the_accusers_own_branch(model):
+    model.answers["a"] = lambda user, is_hinted: "bad" if user == "y" and not is_hinted else user
+    inner = StateGraph(State, output_schema=TypedDict("Log", {"log": State.__annotations__["log"]}))
+    inner.add_sequence([("a", model.node("a")), ("b", model.node("b", "a"))]).add_edge(START, "a")
+    graph = StateGraph(State).add_node("each", inner.compile())
+    graph.add_conditional_edges(START, lambda _: [Send("each", {"text": it}) for it in "xy"])
+    result = await run(graph.compile(), {"each/a": None, "each/b": blaming("each/a")})
+    assert read_output(result)["log"] == ["x", "b(x)", "y", "b(y)"]
+    assert (model.calls["a"], +model.hinted) == (3, Counter(a=1))
+
+
+async def test_name_of_several_parallel_tasks_is_invalid(model):
+    model.errs("b")
+    result = await run(build_map(model), {"b": None, "c": blaming("b")})
+    assert_failed(result, "Valid names: b[0], b[1], b[2].")
+
+
+async def test_random_input_does_not_renew_the_retries_of_a_blamed_node(model):
+    model.answers["a"] = lambda *_: f"bad {model.calls['a']}"
+    graph = StateGraph(State).add_node("each", model.chain(c=None))
+    graph.add_conditional_edges(START, lambda _: [Send("each", {"text": str(uuid.uuid4())})])
+    result = await run(graph.compile(), {"each/a": None, "each/b": blaming("each/a")})
+    assert (find_waiting(result)[1], model.calls["a"]) == ("each/a", 3)
+
+
+def build_fork(model, slow):
+    """Return a graph in which the nodes `b` and `c` both follow `a`."""
+    graph = StateGraph(State).add_node("a", model.node("a")).add_node("b", model.node("b", "a"))
+    graph.add_node("c", slow).add_edge(START, "a")
+    return graph.add_edge("a", "b").add_edge("a", "c").compile()
+
+
+async def test_blamed_node_receives_the_hints_of_all_parallel_accusers(model):
+    model.errs("a")
+    has_blamed = threading.Event()
+
+    async def slow(state):
+        assert await asyncio.to_thread(has_blamed.wait, 30)
+        return await model.node("c", "a")(state)
+
+    def first(output) -> bool:
+        has_blamed.set()
+        return blaming("a")(output)
+
+    def second(output) -> bool:
+        if "bad" in str(output):
+            raise OutputRejected("Be brief.", blame="a")
+        return True
+
+    read_output(await run(build_fork(model, slow), {"a": None, "b": first, "c": second}))
+    _, repair = model.bodies["a"]
+    assert HINT in repair
+    assert "Be brief." in repair
+
+
+async def test_blame_does_not_wait_for_the_approval_of_a_parallel_node(model):
+    model.errs("a")
+    checks = {"a": None, "b": blaming("a"), "c": Node(needs_approval=True)}
+    assert find_waiting(await run(build_fork(model, model.node("c", "a")), checks))[1] == "c"
+    assert model.hinted["a"] == 1
 
 
 async def test_blame_keeps_a_listed_node_whose_input_is_unchanged(model):

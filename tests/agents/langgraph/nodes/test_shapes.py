@@ -160,12 +160,6 @@ async def test_classes_survive_or_are_refused(model):
     assert_failed(await run(build(lambda _: {"anything": other(1)}), {"a": None}), "only classes")
 
 
-async def test_change_in_place_assert_refused(model):
-    assert_failed(
-        await run(model.chain(b=lambda state: state["log"].append(1)), {"b": None}), "in place"
-    )
-
-
 async def test_context_and_configurable_reach_the_node(model):
     def b(state, config, runtime: Runtime):
         values = config["configurable"]
