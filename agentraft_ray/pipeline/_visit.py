@@ -11,6 +11,7 @@ from agentraft_ray.pipeline._task import Task
 __all__ = [
     "FOLDER",
     "MIN_QUOTED_CHARS",
+    "OUTCOME_CALLS",
     "STATE",
     "NodeTask",
     "Visit",
@@ -26,6 +27,9 @@ FOLDER = "__folder__"
 
 If the node changes them, its update has a field of this name with the new `Folder`.
 """
+
+OUTCOME_CALLS = ("the node's error", "the node's changes", "the node's writes")
+"""The calls that only store parts of a node's outcome. An unfinished node records them again."""
 
 MIN_QUOTED_CHARS = 20
 """The length from which one text inside another counts as a copy, and not as a coincidence."""

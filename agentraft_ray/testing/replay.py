@@ -14,6 +14,7 @@ from agentraft_ray._core.worker.journal.scopes import current_scope
 from agentraft_ray._core.worker.step_journal import journal_of
 from agentraft_ray._util.running_step import running_step
 from agentraft_ray.checkpoint._run_store import AppendEntry
+from agentraft_ray.pipeline._visit import OUTCOME_CALLS
 from agentraft_ray.testing._crashes import CrashingHost, MakeCoordinator, Reviewer
 
 __all__ = ["ReplayedRun", "SideEffects", "check_replay", "interrupt_at_call"]
@@ -194,7 +195,8 @@ def _differences(run: ReplayedRun, expected: ReplayedRun) -> list[str]:
         for name, (actual, wanted) in pairs.items()
         if actual != wanted
     ]
-    return found + _surplus("calls", list(run.calls), list(expected.calls))
+    calls = ([name for name in one.calls if name not in OUTCOME_CALLS] for one in (run, expected))
+    return found + _surplus("calls", *calls)
 
 
 def _surplus(

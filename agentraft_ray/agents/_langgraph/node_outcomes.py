@@ -14,10 +14,9 @@ from agentraft_ray._core.worker.step_journal import StepJournal
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.agents._recorded.calls import invoke
+from agentraft_ray.pipeline._visit import OUTCOME_CALLS
 
-_ERROR = "the node's error"
-_CHANGES = "the node's changes"
-_WRITES = "the node's writes"
+_ERROR, _CHANGES, _WRITES = OUTCOME_CALLS
 _DIGEST_BYTES = len(digest(b""))
 
 
@@ -43,7 +42,7 @@ async def read_failure(journal: StepJournal, run_id: str) -> NodeFailure | None:
     current: dict[str, CallRecorded] = {}
     last = current
     for record in await _read_log(journal, run_id):
-        if isinstance(record, CallRecorded) and record.name in (_ERROR, _CHANGES, _WRITES):
+        if isinstance(record, CallRecorded) and record.name in OUTCOME_CALLS:
             last = current
             current[record.name] = record
         elif isinstance(record, AttemptFailed | AttemptRejected):

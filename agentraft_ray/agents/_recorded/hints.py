@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import pairwise
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -37,13 +38,15 @@ class Speaker(NamedTuple):
         agent: The name of the framework's agent or node, or "".
         system_id: The `TracedCall.system_id` of the request.
         request: The `RecordedPrompt.identity` of the request.
-        is_in_node: Whether the reply may be intermediate, as that of a graph's node.
+        is_in_node: Whether the request is made by a graph's node, whose reply may be intermediate.
+        is_one_of_several: Whether a recorded function has several conversations.
     """
 
     agent: str
     system_id: str
     request: bytes
     is_in_node: bool
+    is_one_of_several: bool
 
 
 class Opening(NamedTuple):
@@ -51,7 +54,6 @@ class Opening(NamedTuple):
 
     request: bytes
     system_id: str
-    has_system: bool
 
 
 class _Reply(NamedTuple):
@@ -96,10 +98,10 @@ async def describe_feedback(
         or hint.startswith(MALFORMED)
         or len({(reply.agent, reply.system_id) for reply in replies}) == 1
     )
-    if not authors and is_last_the_output:
+    if not authors and is_last_the_output and not speaker.is_one_of_several:
         authors = replies[-1:]
     # An agent that has handed over still answers for the whole output.
-    own = _narrow(replies, speaker) if speaker.is_in_node else replies
+    own = _narrow(replies, speaker) if speaker.is_in_node or speaker.is_one_of_several else replies
     if written := [reply for reply in authors if reply in own]:
         return describe_rejection(hint, (written[-1].text or noted) if draft else None)
     return as_remark(hint)
@@ -154,11 +156,18 @@ def _narrow(replies: list[_Reply], speaker: Speaker) -> list[_Reply]:
     return [reply for reply in own if reply.conversation in same] or own
 
 
+async def has_several_conversations(journal: StepJournal) -> bool:
+    """Return False if the rejected attempt has only tried one request, with at most one success."""
+    openings = await rejected_openings(journal)
+    answered = sum(record.error is None for record in openings)
+    return answered > 1 or len({record.arguments for record in openings}) > 1
+
+
 async def takes_hint(journal: StepJournal, opening: Opening, earlier: Sequence[Opening]) -> bool:
     """Return True if a conversation of a recorded function is to receive the hint of a rejection.
 
     That is the conversation whose reply was the output. If the step has changed or combined its
-    replies, it is the last conversation, and any other that has the same system prompt.
+    replies, it is the last conversation, and the parallel ones that have the same system prompt.
 
     Args:
         journal: The step's journal.
@@ -166,13 +175,13 @@ async def takes_hint(journal: StepJournal, opening: Opening, earlier: Sequence[O
         earlier: The first requests of the execution's earlier conversations.
     """
     draft = journal.replay.draft
-    records = await journal.records_at(journal.replay.rejected_calls)
-    openings = [record for record in records if record.arguments.startswith(OPENING)]
-    if not openings:  # A fork has the reviewer's note, but not the rejected calls.
+    if not (openings := await rejected_openings(journal)):
+        # A fork has the reviewer's note, but not the rejected calls.
         return bool(journal.replay.notes) and not earlier
-    answered = [record for record in openings if record.error is None and record.details]
-    if len(answered) <= 1 == len({record.arguments for record in openings}):
+    if not await has_several_conversations(journal):
         return not earlier
+    records = await journal.records_at(journal.replay.rejected_calls)
+    answered = [record for record in openings if record.error is None and record.details]
     if openings[-1].error is not None and openings[-1].details:  # Its reply was unusable.
         answered.append(openings[-1])
     replies = [_read_reply(it) for it in records if it.details and it.details.conversation]
@@ -185,8 +194,14 @@ async def takes_hint(journal: StepJournal, opening: Opening, earlier: Sequence[O
     if authors := [reply for reply in replies if draft and _is_in_output(reply.text, draft, ctx)]:
         return own.conversation in {reply.conversation for reply in authors}
     last = replies[-1]
-    is_sibling = opening.has_system and own.system_id == last.system_id
-    return is_sibling or own.conversation == last.conversation
+    similar = [it for it in answered if _read_reply(it).system_id == last.system_id]
+    parallel = {
+        _read_reply(record).conversation
+        for first, second in pairwise(similar)
+        if second.at - second.seconds < first.at
+        for record in (first, second)
+    }
+    return own.conversation in {last.conversation, *parallel}
 
 
 def _find_counterpart(

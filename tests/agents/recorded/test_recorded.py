@@ -132,6 +132,23 @@ async def test_hint_reaches_the_request_that_wrote_the_output(shop: Shop, author
     assert f"Draft {1 + author}" in shop.sent[3 + author]
 
 
+async def test_parallel_requests_receive_the_hint_as_a_remark(shop: Shop) -> None:
+    loop = loops.chat(shop)
+    have_arrived = asyncio.Barrier(2)
+
+    async def reply(_: Any) -> Reply:
+        await have_arrived.wait()
+        return Reply(text=f"Draft {len(shop.sent)}")
+
+    def step(_: StepContext) -> list[str]:
+        with ThreadPoolExecutor() as pool:
+            return list(pool.map(loop, ["Page 1", "Page 2"]))
+
+    shop.server.script, shop.rejections = reply, 1
+    await shop.run(recorded(step))
+    assert [(HINT in text, "Draft" in text) for text in shop.sent[2:]] == [(True, False)] * 2
+
+
 @pytest.mark.parametrize("is_model_first", [False, True])
 async def test_parallel_lookup_does_not_hide_a_parse_error(
     shop: Shop, is_model_first: bool

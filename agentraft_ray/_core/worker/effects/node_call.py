@@ -224,7 +224,17 @@ class NodeCall(ChildCall):
         self._replaces = bool(earlier and earlier.key != self._child.key and not is_continued)
         if earlier is None:
             await self._store_inputs()
+        elif self._is_reopened and is_in_place and earlier.key != self._child.key:
+            await self._keep_identity(earlier)
         return earlier
+
+    async def _keep_identity(self, earlier: CallRecorded) -> None:
+        """Give the task the identity of an earlier run, so that a fork can reuse its verdicts."""
+        stored = await self.execution.use_logs(lambda logs: logs.tasks([earlier.name]))
+        if earlier.name in stored:
+            assert isinstance(self._child.task, TaskRecord)
+            task = replace(self._child.task, identity=stored[earlier.name].identity)
+            self._child = dataclasses.replace(self._child, task=task, key=earlier.key)
 
     async def _revise(self, earlier: CallRecorded, revision: Revision) -> bool:
         await self._store_inputs()

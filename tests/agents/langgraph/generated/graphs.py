@@ -85,7 +85,7 @@ def digest(value):
 
 
 MESSAGES = [
-    lambda text: HumanMessage(text),
+    HumanMessage,
     lambda text: HumanMessage(text, id=None),
     lambda text: HumanMessage(text, id=f"own {text}"),
     lambda text: ("user", text),

@@ -149,7 +149,7 @@ class Trial:
         return describe(final), list_items(generator), requests
 
     def compare_requests(self, script, expected):
-        """Assert that the model has received LangGraph's requests, and only the necessary others."""
+        """Assert that the model has received LangGraph's requests, and no needless others."""
         if self.scenario == "kill" and "parallel" in self.features:
             assert script.requests.keys() == expected.keys()  # A call in flight is lost.
         elif self.scenario != "blame":

@@ -1,10 +1,11 @@
 """A check sends a graph back to an earlier node."""
 
 import asyncio
+import operator
 import threading
 import uuid
 from collections import Counter
-from typing import TypedDict
+from typing import Annotated, TypedDict
 
 import pytest
 from langgraph.graph import START, StateGraph
@@ -177,7 +178,11 @@ async def test_node_of_a_subgraph_blames_its_neighbour(model):
 
 async def test_name_in_checks_means_the_visit_in_the_accusers_own_branch(model):
     model.answers["a"] = lambda user, is_hinted: "bad" if user == "y" and not is_hinted else user
-    inner = StateGraph(State, output_schema=TypedDict("Log", {"log": State.__annotations__["log"]}))
+
+    class Log(TypedDict):
+        log: Annotated[list, operator.add]
+
+    inner = StateGraph(State, output_schema=Log)
     inner.add_sequence([("a", model.node("a")), ("b", model.node("b", "a"))]).add_edge(START, "a")
     graph = StateGraph(State).add_node("each", inner.compile())
     graph.add_conditional_edges(START, lambda _: [Send("each", {"text": it}) for it in "xy"])

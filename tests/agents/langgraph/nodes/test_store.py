@@ -74,7 +74,7 @@ async def test_only_the_writes_of_a_winning_sample_stay():
 
     graph = build(sample)
     assert (
-        read_output(await run(graph, {"a": Node(vote=Vote([["x", "z", "y"]], agree=2))}))["a"]
+        read_output(await run(graph, {"a": Node(vote=Vote([["x", "z"], ["x", "y"]]))}))["a"]
         == "good"
     )
     assert list_new_keys(graph) == ["good"]
