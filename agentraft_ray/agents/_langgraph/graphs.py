@@ -43,8 +43,10 @@ from agentraft_ray.agents._langgraph.updates import (
     list_writes,
 )
 from agentraft_ray.agents._langgraph.values import (
+    ROOT,
     fingerprint,
     merges_messages,
+    read_fields,
     with_ids,
     with_stable_ids,
 )
@@ -242,6 +244,7 @@ class _Invocation:
         place: The visit of the node that this graph is, or None if no node in it can be checked.
         failures: The superstep and journal path of each node that has raised an exception.
         started: The first superstep of each node.
+        unmerged: For each field, a conversation that was changed in place, and a seed for its ids.
     """
 
     run: GraphRun
@@ -251,6 +254,7 @@ class _Invocation:
     place: NodePlace | None
     failures: list[tuple[int, bytes]] = dataclasses.field(default_factory=list)
     started: dict[str, int] = dataclasses.field(default_factory=dict)
+    unmerged: dict[str, tuple[list[Any], bytes]] = dataclasses.field(default_factory=dict)
 
     @property
     def channels(self) -> Mapping[str, Any]:
@@ -342,7 +346,6 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
                 visits.graphs[scope] = place
             return with_message_ids(await self._run(task, node))
 
-        output = None
         try:
             if visits and place is not None and (checked := visits.find_node(place)):
                 draft = None
@@ -357,7 +360,8 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
             invocation.failures.append((step, scope.path))
             raise
         finally:
-            _apply_changes(invocation, name, scope, given, output)
+            _apply_changes(task, name)
+        _identify_added_messages(invocation, output)
         run.message_ids.note(output)
         if visits and place is not None:
             visits.generated.add(
@@ -533,22 +537,32 @@ async def _keep_changes(task: _Task, node: str, scope: Scope, error: Exception) 
         await record_changes(run.journal, scope, run.encode_for(node, given.changes))
 
 
-def _apply_changes(
-    invocation: _Invocation, node: str, scope: Scope, given: NodeInput, output: Any
-) -> None:
+def _identify_added_messages(invocation: _Invocation, output: Any) -> None:
+    """Give stable ids to messages that were added in place, before a reducer gives random ids."""
+    if not invocation.unmerged:
+        return
+    channels = invocation.channels
+    is_root = is_root_state(channels)
+    for field, _ in list_writes(output, is_root=is_root):
+        if (found := invocation.unmerged.pop(field, None)) is not None:
+            messages, seed = found
+            state = messages if is_root else {field: messages}
+            identified = with_stable_ids(state, channels, seed, lambda _: False)
+            messages[:] = identified if is_root else identified[field]
+            invocation.run.message_ids.note(messages)
+
+
+def _apply_changes(task: _Task, node: str) -> None:
     """Make the changes in place of a node that has ended, with or without an output."""
+    invocation, _, scope, _, state, given, _ = task
     if not given.changes:
         return
     run = invocation.run
-    channels = invocation.channels
-    written = dict(list_writes(output, is_root=is_root_state(channels)))
-    for change in given.changes:
-        field = change["path"][0] if len(change["path"]) == 1 else None
-        # The reducer is about to convert the added messages, and would give them random ids.
-        if "order" in change and field in written and merges_messages(channels.get(field)):
-            seed = run.seed + scope.path + b"added"
-            added = with_stable_ids({field: change["added"]}, channels, seed, lambda _: False)
-            change["added"] = added[field]
+    fields = {ROOT: state} if is_root_state(invocation.channels) else read_fields(state)
+    is_sent = task.config["metadata"]["langgraph_path"][0] == _SENT_TASK
+    for field, value in () if is_sent else fields.items():
+        if isinstance(value, list) and merges_messages(invocation.channels.get(field)):
+            invocation.unmerged[field] = value, run.seed + scope.path + b"added"
     run.message_ids.note(given.changes)
     try:
         given.apply_changes()

@@ -225,7 +225,8 @@ async def _pass_to_handler(call: _Call, key: str, error: Exception) -> None:
 def _isolate_node(outermost: _Graph, graph: _Graph, name: str) -> Any:
     """Return a graph that has only one node of another graph, with its policies."""
     node = graph.nodes[name]
-    builder = StateGraph(_Box).add_node(name, _BoxedNode(node.bound), metadata=node.metadata)
+    builder = StateGraph(_Box, outermost.context_schema)
+    builder.add_node(name, _BoxedNode(node.bound), metadata=node.metadata)
     alone = builder.add_edge(START, name).compile(store=graph.store or outermost.store)
     policies = {"retry_policy": node.retry_policy or graph.retry_policy, "timeout": node.timeout}
     alone.nodes[name] = alone.nodes[name].copy(policies)

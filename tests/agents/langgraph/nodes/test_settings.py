@@ -1,6 +1,7 @@
 """The settings of a `Node`, and the policies that a checked node has in its graph."""
 
 import asyncio
+import dataclasses
 import enum
 import threading
 
@@ -9,6 +10,7 @@ from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain_core.language_models import FakeListChatModel
 from langchain_core.tools import tool
+from langgraph.config import get_config
 from langgraph.errors import NodeError
 from langgraph.graph import START, StateGraph
 from langgraph.runtime import Runtime
@@ -267,3 +269,26 @@ async def test_check_and_context_of_a_node_receive_the_tasks_member():
     async with opened(Step("graph", graph)) as coordinator:
         result = await coordinator.run(Task("Do it", {"tier": Tier.GOLD}))
     assert read_output(result)["a"] == "gold"
+
+
+async def test_node_receives_the_runtime_and_config_of_langgraph():
+    @dataclasses.dataclass
+    class Context:
+        user: str
+
+    def look(_, config, runtime):
+        runtime.stream_writer("Working")
+        metadata = {**config["metadata"], "langgraph_checkpoint_ns": ""}
+        public = sorted(name for name in config["configurable"] if not name.startswith("__"))
+        info = runtime.execution_info
+        seen = [runtime.context.user, runtime.drain_requested, info.thread_id, info.node_attempt]
+        return {"log": [*seen, metadata, public, config["tags"], get_config()["configurable"]["x"]]}
+
+    inner = build_single(look)
+    builder = StateGraph(State, Context).add_node("a", look, metadata={"m": 1})
+    builder.add_node("b", lambda _: {"b": inner.invoke({})["log"][0]})
+    graph = builder.add_edge(START, "a").add_edge("a", "b").compile().with_config(tags=["shop"])
+    config = {"configurable": {"x": 2, "thread_id": "r"}}
+    expected = await graph.ainvoke({"text": "t"}, config, context={"user": "ann"})
+    options = {"context": {"user": "ann"}, "stateful": [], "configurable": {"x": 2}}
+    assert read_output(await run(graph, dict.fromkeys("ab"), **options)) == expected
