@@ -5,12 +5,15 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from functools import partial
 from pathlib import Path
 
 import pytest
+from openai import AsyncOpenAI
 
-from agentraft_ray import wrap
+from agentraft_ray import Task, wrap
 from agentraft_ray.testing.model_server import ModelServer
+from tests.agents.langgraph.generated import on_cluster, trials
 from tests.agents.langgraph.nodes.graphs import Model
 
 pytestmark = pytest.mark.ray
@@ -78,3 +81,17 @@ async def test_batch_repairs_the_nodes_of_each_row(cluster):
             outputs = [row.output for row in await batch.rows()]
     assert outputs == ["c(b(good))"] * 4
     assert model.calls == Counter(a=8, b=8, c=8)
+
+
+@pytest.mark.parametrize("seed", trials.list_seeds(range(1, 3)))
+async def test_generated_graph_agrees_with_langgraph(cluster, seed):
+    script = trials.Script()
+    async with ModelServer(script) as server:
+        url = server.base_url("openai")
+        async with AsyncOpenAI(base_url=url, api_key="unused") as client:
+            trial = on_cluster.create_trial(seed, partial(trials.ask, client))
+            state, _, requests = await trial.run_bare(script)
+        async with wrap(f"{on_cluster.__name__}:seed_{seed}", cluster=cluster) as coordinator:
+            result = await coordinator.run(Task("Go", {"url": url}))
+            assert trials.read_output(await trials.finish(coordinator, result)) == state
+    trial.compare_requests(script, requests)
