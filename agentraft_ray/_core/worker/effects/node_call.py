@@ -224,7 +224,7 @@ class NodeCall(ChildCall):
         self._replaces = bool(earlier and earlier.key != self._child.key and not is_continued)
         if earlier is None:
             await self._store_inputs()
-        elif self._is_reopened and is_in_place and earlier.key != self._child.key:
+        elif self._is_reopened and is_in_place:
             await self._keep_identity(earlier)
         return earlier
 

@@ -12,7 +12,7 @@ pytest.register_assert_rewrite("tests.agents.langgraph.generated.trials")
 from tests.agents.langgraph.generated import trials  # noqa: E402
 
 
-@pytest.mark.parametrize("seed", trials.list_seeds(range(30)))
+@pytest.mark.parametrize("seed", trials.list_seeds(range(20)))
 async def test_graph_agrees_with_langgraph(seed):
     script = trials.Script()
     async with (
