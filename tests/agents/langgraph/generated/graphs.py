@@ -101,6 +101,12 @@ def list_last(state, text):
     return [message.model_copy(update={"content": text}) for message in find_objects(state)[-1:]]
 
 
+def remove_second(state, text):
+    # A Pydantic state lacks a message that this node has added in place.
+    earlier = [it for it in find_objects(state) if it.id and not text.startswith(it.content)]
+    return [RemoveMessage(message.id) for message in earlier[1:2]]
+
+
 # Parallel nodes may return these updates.
 ADDITIONS = [
     lambda state, text: {},
@@ -115,9 +121,7 @@ UPDATES = [
     lambda state, text: {"history": [AIMessage(text)]},
     lambda state, text: {"history": Overwrite([HumanMessage(text)])},
     lambda state, text: {"messages": list_last(state, text)},
-    lambda state, text: {
-        "messages": [RemoveMessage(m.id) for m in find_objects(state)[1:2] if m.id]
-    },
+    lambda state, text: {"messages": remove_second(state, text)},
     lambda state, text: {name: state[name] for name in ("messages", "order", "text")},
 ]
 # These changes in place have the same result in any order.
