@@ -237,11 +237,11 @@ def _initial_state(request: Any, messages: str) -> Any:
 
 def _list_assigned(initial: Any, graph: _Graph) -> list[BaseMessage]:
     """Return the messages that have received their ids from `with_stable_ids`."""
-    messages = []
+    messages: list[BaseMessage] = []
 
     def collect(message: BaseMessage) -> str | None:
         messages.append(message)
-        return message.id
+        return None  # The result of `with_ids` is not used.
 
     with_ids(initial, graph.channels, collect)
     return messages

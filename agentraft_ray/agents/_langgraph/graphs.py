@@ -319,8 +319,8 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         scope, stops = (invocation.scope.child(kind, *identity) for kind in (b"node", b"stops"))
         # A graph that code invokes has no name in `checks=`, so it counts as its caller's node.
         if invocation.scope.ancestors[0] in run.graph_scopes:
-            task = f"{name}[{path[1]}]" if isinstance(path[1], int) else name
-            scope.node = f"{scope.node}/{task}" if scope.node else task
+            indexed = f"{name}[{path[1]}]" if isinstance(path[1], int) else name
+            scope.node = f"{scope.node}/{indexed}" if scope.node else indexed
         if self._has_handler:
             run.handled_scopes.add(scope)
         if path[0] == _SENT_TASK:
@@ -388,14 +388,14 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
             return maybe_await(node(state if private is None else private.state, config))
 
         async def call() -> Any:
-            is_continued = False
+            has_returned = False
             try:
                 output = await with_interrupts(run, config, start)
-                is_continued = True
+                has_returned = True
             finally:
                 if private is not None:
                     # An error handler and a retry policy receive the same input object.
-                    given.changes = private.list_changes(has_own_fields=has_fields and is_continued)
+                    given.changes = private.list_changes(has_own_fields=has_fields and has_returned)
             return output
 
         async def work() -> Any:

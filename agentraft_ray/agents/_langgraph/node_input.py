@@ -99,12 +99,12 @@ class NodeInput:
         writes = list_writes(result, is_root=ROOT in graph.channels)
 
         def is_returned(change: Change) -> bool:
-            field = change["path"][0] if change["path"] else None
+            field = change["path"][0] if change["path"] else ""
             values = [value for name, value in writes if name == field]
             if not values or field not in graph.output_channels:
                 return False
             if merges_messages(graph.channels[field]):
-                return _merge(before[field], values) == _merge(after[field], values)
+                return bool(_merge(before[field], values) == _merge(after[field], values))
             return find_reducer(graph.channels[field]) is None
 
         return [change for change in self.changes if not is_returned(change)]

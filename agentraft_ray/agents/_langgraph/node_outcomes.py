@@ -48,9 +48,9 @@ async def read_failure(journal: StepJournal, run_id: str) -> NodeFailure | None:
         elif isinstance(record, AttemptFailed | AttemptRejected):
             last, current = current, {}
     found = {name: await _read_result(journal, run_id, record) for name, record in last.items()}
-    if not found.get(_ERROR):
+    if not (encoded := found.get(_ERROR)):
         return None
-    error, _ = decode_failure(found[_ERROR])
+    error, _ = decode_failure(encoded)
     return NodeFailure(
         error, found.get(_CHANGES) or b"", (found.get(_WRITES) or b"")[_DIGEST_BYTES:]
     )

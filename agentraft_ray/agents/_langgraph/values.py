@@ -133,8 +133,9 @@ class MessageIds:
         """Keep the ids in a value, because a replay has the same ids."""
 
         def keep(message: BaseMessage) -> str | None:
-            self._ids.setdefault(message.id, message.id)
-            return message.id
+            message_id: str | None = message.id
+            self._ids.setdefault(message_id, message_id)
+            return message_id
 
         _with_nested_ids(value, keep, 0)
 

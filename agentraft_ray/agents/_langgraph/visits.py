@@ -263,12 +263,7 @@ class Visits:
                 await self._write_to_store(node, _locate_writes(scope, b""), own.writes)
             raise own.error from failure
         if node.store is not None:
-            update = encode_for_writes(codec, result.output)
-            at = _locate_writes(scope, update)
-            is_written = journal.execution.has_result(at.path)
-            writes = b"" if is_written else await read_writes(journal, result.run_id, update)
-            if is_written or writes:
-                await self._write_to_store(node, at, writes)
+            await self._commit_writes(node, scope, result)
         if notice and await self._has_shown(result.run_id, notice):
             await journal.host.run(journal.history.show_earlier())
         self._verified.append(place)
@@ -279,6 +274,15 @@ class Visits:
         update = dict(result.output)
         given.changes = update.pop(CHANGES, None) or []
         return as_node_result(update)
+
+    async def _commit_writes(self, node: CheckedNode, visit: Scope, result: VisitResult) -> None:
+        journal = self._run.journal
+        update = encode_for_writes(self._run.codec, result.output)
+        scope = _locate_writes(visit, update)
+        if journal.execution.has_result(scope.path):
+            await self._write_to_store(node, scope, b"")
+        elif writes := await read_writes(journal, result.run_id, update):
+            await self._write_to_store(node, scope, writes)
 
     async def _write_to_store(self, node: CheckedNode, scope: Scope, writes: bytes) -> None:
         """Pass a visit's writes to the store. A replay skips them, as for any finished node."""
