@@ -244,6 +244,7 @@ class _Invocation:
         place: The visit of the node that this graph is, or None if no node in it can be checked.
         failures: The superstep and journal path of each node that has raised an exception.
         started: The first superstep of each node.
+        tasks: For each superstep, the length of the change log at its start, and its tasks.
         unmerged: For each field, a conversation that was changed in place, and a seed for its ids.
     """
 
@@ -254,6 +255,7 @@ class _Invocation:
     place: NodePlace | None
     failures: list[tuple[int, bytes]] = dataclasses.field(default_factory=list)
     started: dict[str, int] = dataclasses.field(default_factory=dict)
+    tasks: dict[int, tuple[int, set[Any]]] = dataclasses.field(default_factory=dict)
     unmerged: dict[str, tuple[list[Any], bytes]] = dataclasses.field(default_factory=dict)
 
     @property
@@ -272,6 +274,17 @@ class _Invocation:
         earlier = sorted(name for name, at in self.started.copy().items() if at < step)
         failed = sorted(failure for at, failure in self.failures if at < step)
         return node.encode(), repr((step, path, earlier)).encode(), *failed
+
+    def hold_input(self, state: Any, step: int, path: Any) -> NodeInput:
+        """Return a node's input without the changes of parallel nodes, however early they end.
+
+        A retry and an error handler continue the failed task, so they see its changes.
+        """
+        log = self.run.change_log
+        start, tasks = self.tasks.setdefault(step, (len(log), set()))
+        is_continued = path[:2] in tasks
+        tasks.add(path[:2])
+        return NodeInput(state, log, len(log) if is_continued else start)
 
     async def confirm(self, side: str, node: str, scope: Scope, calls: list[str]) -> None:
         """Ask a human whether to continue, if the graph stops "before" or "after" a node."""
@@ -325,7 +338,7 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
             run.handled_scopes.add(scope)
         if path[0] == _SENT_TASK:
             state = run.message_ids.renew(state, run.seed + scope.path)
-        given = NodeInput(state, run.change_log)
+        given = invocation.hold_input(state, step, path)
         task = _Task(invocation, place, scope, identity, state, given, config)
         calls = _tool_calls(state) if isinstance(self._inner, ToolNode) else []
         await invocation.confirm(
@@ -548,6 +561,7 @@ def _identify_added_messages(invocation: _Invocation, output: Any) -> None:
             messages, seed = found
             state = messages if is_root else {field: messages}
             identified = with_stable_ids(state, channels, seed, lambda _: False)
+            invocation.run.change_log.append((messages, list(messages)))
             messages[:] = identified if is_root else identified[field]
             invocation.run.message_ids.note(messages)
 

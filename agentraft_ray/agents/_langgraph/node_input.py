@@ -38,17 +38,17 @@ type ChangeLog = list[tuple[Any, Any]]
 
 
 class NodeInput:
-    """The input of a node as it was at the node's start, whatever parallel nodes change later.
+    """The input of a node as it was before the changes from `log[start:]`, which parallel nodes make.
 
     Attributes:
         changes: The node's changes, once it has ended.
     """
 
-    def __init__(self, state: Any, log: ChangeLog) -> None:
+    def __init__(self, state: Any, log: ChangeLog, start: int = 0) -> None:
         self.changes: list[Change] = []
         self._state = state
         self._log = log
-        self._start = len(log)
+        self._start = start
 
     def read(self) -> Any:
         """Return the input, which the caller must not change."""

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Limits, StepContext, recorded
+from agentraft_ray._core.protocol.state.hints import as_remark
 from agentraft_ray.agents._recorded.clocks import without_clock
 from agentraft_ray.testing.model_server import Reply
 from tests.agents.recorded import loops
@@ -114,7 +115,7 @@ async def test_parallel_conversations_with_timestamps(shop: Shop, orders: str) -
 
     result = await shop.run(step)
     assert len(shop.paid) == 2
-    assert HINT not in str(shop.sent)
+    assert all(text.count(HINT) == text.count(as_remark(HINT)) for text in shop.sent)
     if orders == "11":
         assert result.is_parked
     else:

@@ -11,8 +11,10 @@ pytest.register_assert_rewrite("tests.agents.langgraph.generated.trials")
 
 from tests.agents.langgraph.generated import trials  # noqa: E402
 
+FORMER_FAILURES = (29, 51, 65, 1131, 1217)
 
-@pytest.mark.parametrize("seed", trials.list_seeds(range(20)))
+
+@pytest.mark.parametrize("seed", trials.list_seeds([*range(20), *FORMER_FAILURES]))
 async def test_graph_agrees_with_langgraph(seed):
     script = trials.Script()
     async with (
