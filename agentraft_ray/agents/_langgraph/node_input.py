@@ -38,7 +38,7 @@ type ChangeLog = list[tuple[Any, Any]]
 
 
 class NodeInput:
-    """The input of a node as it was before the changes from `log[start:]`, which parallel nodes make.
+    """The input of a node without the changes of parallel nodes, which are `log[start:]`.
 
     Attributes:
         changes: The node's changes, once it has ended.
