@@ -330,12 +330,7 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
             place = visits.enter(invocation.place, name, step, path)
             identity += tuple(visits.list_repairs(place))
         scope, stops = (invocation.scope.child(kind, *identity) for kind in (b"node", b"stops"))
-        # A graph that code invokes has no name in `checks=`, so it counts as its caller's node.
-        if invocation.scope.ancestors[0] in run.graph_scopes:
-            indexed = f"{name}[{path[1]}]" if isinstance(path[1], int) else name
-            scope.node = f"{scope.node}/{indexed}" if scope.node else indexed
-        if self._has_handler:
-            run.handled_scopes.add(scope)
+        self._describe_scope(run, scope, path)
         if path[0] == _SENT_TASK:
             state = run.message_ids.renew(state, run.seed + scope.path)
         given = invocation.hold_input(state, step, path)
@@ -359,10 +354,11 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
                 visits.graphs[scope] = place
             return with_message_ids(await self._run(task, node))
 
+        is_retried = False
         try:
             if visits and place is not None and (checked := visits.find_node(place)):
                 draft = None
-                if checked.acts or visits.has_started_here(scope):
+                if checked.acts or visits.has_started_here(scope.path):
                     draft = await _run_draft(task, visits, run_here, with_message_ids)
                 visit = invocation.scope.child(b"visit", *identity)
                 output = with_message_ids(await visits.verify(place, visit, given, config, draft))
@@ -371,9 +367,13 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
                 output = await run_here()
         except Exception:
             invocation.failures.append((step, scope.path))
-            raise
+            if not _was_retried_here(task):
+                raise
+            is_retried = True
         finally:
             _apply_changes(task, name)
+        if is_retried:
+            return await self._execute(node, state, config)
         _identify_added_messages(invocation, output)
         run.message_ids.note(output)
         if visits and place is not None:
@@ -382,6 +382,14 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
             )
         await invocation.confirm("after", name, stops, [])
         return output
+
+    def _describe_scope(self, run: GraphRun, scope: Scope, path: Any) -> None:
+        # A graph that code invokes has no name in `checks=`, so it counts as its caller's node.
+        if scope.ancestors[1] in run.graph_scopes:
+            task = f"{self._node}[{path[1]}]" if isinstance(path[1], int) else self._node
+            scope.node = f"{scope.node}/{task}" if scope.node else task
+        if self._has_handler:
+            run.handled_scopes.add(scope)
 
     async def _run(self, task: _Task, node: Callable[..., Any]) -> Any:
         """Run or replay the node in the graph's own step, and set `task.given.changes`."""
@@ -457,6 +465,18 @@ class _Task(NamedTuple):
 def has_own_fields(metadata: Mapping[str, Any], channels: Mapping[str, Any]) -> bool:
     """Return True if LangGraph has built a node's input from the fields of the state."""
     return isinstance(metadata["langgraph_path"][1], str) and not is_root_state(channels)
+
+
+def _was_retried_here(task: _Task) -> bool:
+    """Return True if a failed node was repeated by its retry policy before a release listed it.
+
+    That policy now belongs to the node's child run, so LangGraph would not replay the repetition.
+    """
+    visits = task.invocation.run.visits
+    if visits is None or task.place is None or (checked := visits.find_node(task.place)) is None:
+        return False
+    repetition = task.invocation.scope.next_path(b"node", *task.identity)
+    return not checked.acts and visits.has_started_here(repetition)
 
 
 async def _run_draft(

@@ -199,9 +199,9 @@ class Visits:
         """
         return sorted(update for other, update in self._repaired.items() if other.precedes(place))
 
-    def has_started_here(self, scope: Scope) -> bool:
+    def has_started_here(self, path: bytes) -> bool:
         """Return True if a release that did not list a node has recorded calls of this visit."""
-        return scope.path in self._recorded_scopes
+        return path in self._recorded_scopes
 
     @functools.cached_property
     def _recorded_scopes(self) -> set[bytes]:
