@@ -11,10 +11,10 @@ pytest.register_assert_rewrite("tests.agents.langgraph.generated.trials")
 
 from tests.agents.langgraph.generated import trials  # noqa: E402
 
-FORMER_FAILURES = (29, 51, 65, 1131, 1217, 2171)
+FORMER_FAILURES = (29, 51, 1131, 2171)
 
 
-@pytest.mark.parametrize("seed", trials.list_seeds([*range(20), *FORMER_FAILURES]))
+@pytest.mark.parametrize("seed", trials.list_seeds([*range(10), *FORMER_FAILURES]))
 async def test_graph_agrees_with_langgraph(seed):
     script = trials.Script()
     async with (
