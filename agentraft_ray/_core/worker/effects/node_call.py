@@ -22,6 +22,7 @@ from agentraft_ray._core.log.node_inputs import (
 )
 from agentraft_ray._core.log.reopening import reopen
 from agentraft_ray._core.log.traces import CallReader
+from agentraft_ray._core.protocol.data.calls import ChildInfo
 from agentraft_ray._core.protocol.data.messages import CallEvent, CheckBlame
 from agentraft_ray._core.protocol.data.records import CallRecorded
 from agentraft_ray._core.protocol.data.values import BLAME_OF_NODE, Payload, TaskRecord
@@ -33,7 +34,7 @@ from agentraft_ray._core.worker.journal.recording import encode_node_calls
 from agentraft_ray._folders.scanning import CopyState
 from agentraft_ray._folders.value import Folder
 from agentraft_ray._result import RunResult
-from agentraft_ray._util.identity import child_record_id
+from agentraft_ray._util.identity import child_record_id, digest
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.pipeline._task import stored_enums
@@ -135,6 +136,8 @@ class NodeCall(ChildCall):
         self._node = node
         self._graph_pipeline = graph_pipeline
         self._writer = writer
+        self._is_reopened = False
+        self._output_digest = b""
 
     @property
     def uses_files(self) -> bool:
@@ -148,7 +151,22 @@ class NodeCall(ChildCall):
         source = self._source
         info = source.child if source else self.details and self.details.child
         run_id = source.name if source else self.spec.name
-        return VisitResult(output, run_id, has_run_again=bool(info and info.generation))
+        has_run_again = bool(info and info.generation and info.first_output != self._output_digest)
+        return VisitResult(output, run_id, has_run_again)
+
+    def _unwrap(self, outcome: CallOutcome) -> Any:
+        self._output_digest = digest(outcome.data)
+        return super()._unwrap(outcome)
+
+    def _new_info(self, earlier: CallRecorded | None) -> ChildInfo:
+        """Describe a new child run. A further check of an update does not make later nodes run."""
+        info = super()._new_info(earlier)
+        if earlier is None or earlier.child is None or not self._child.replay.checks_children:
+            return info
+        first = earlier.child.first_output
+        if not earlier.generation and earlier.error is None and earlier.output:
+            first = digest(earlier.output.data or b"")
+        return replace(info, first_output=first)
 
     async def produce(self) -> CallOutcome:
         """Encode the node's inputs, and run or reuse its child run."""
@@ -187,6 +205,9 @@ class NodeCall(ChildCall):
 
     def is_outdated(self, record: CallRecorded, position: int) -> bool:
         """Return True also for a blame, because the step may be unable to go back by now."""
+        if record.kind == "run" and record.id in self._history.known:
+            revision = self._revision(record)
+            self._is_reopened = bool(revision.blame or revision.is_check)
         is_blame = record.error is not None and record.error.fields.get("kind") == BLAME_OF_NODE
         return is_blame or super().is_outdated(record, position)
 
@@ -196,12 +217,24 @@ class NodeCall(ChildCall):
         history.note_request(self.id, self.scope)
         known = history.known.get(self.id)
         earlier = None if known is None else await self.execution.read(known.position)
-        # A waiting visit continues even if its input has a part that differs in each execution.
-        is_continued = earlier and earlier.path == self.scope.path and self._is_resumed(earlier)
+        # The input may have a part that differs in each execution, such as a random id. That does
+        # not renew a visit that waits, is blamed or is only checked again.
+        is_in_place = earlier is not None and earlier.path == self.scope.path
+        is_continued = earlier and is_in_place and (self._is_reopened or self._is_resumed(earlier))
         self._replaces = bool(earlier and earlier.key != self._child.key and not is_continued)
         if earlier is None:
             await self._store_inputs()
+        elif self._is_reopened and is_in_place:
+            await self._keep_identity(earlier)
         return earlier
+
+    async def _keep_identity(self, earlier: CallRecorded) -> None:
+        """Give the task the identity of an earlier run, so that a fork can reuse its verdicts."""
+        stored = await self.execution.use_logs(lambda logs: logs.tasks([earlier.name]))
+        if earlier.name in stored:
+            assert isinstance(self._child.task, TaskRecord)
+            task = replace(self._child.task, identity=stored[earlier.name].identity)
+            self._child = dataclasses.replace(self._child, task=task, key=earlier.key)
 
     async def _revise(self, earlier: CallRecorded, revision: Revision) -> bool:
         await self._store_inputs()
