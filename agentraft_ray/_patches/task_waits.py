@@ -36,5 +36,5 @@ def hook() -> None:
 
 def _report(tasks: Collection[asyncio.Future[Any]], *, wants_first: bool) -> None:
     ctx = running_step.get()
-    if isinstance(ctx, StepContext) and not all(task.done() for task in tasks):
+    if isinstance(ctx, StepContext) and ctx.host and not all(task.done() for task in tasks):
         ctx.host.note_partial_wait(tasks, wants_first=wants_first)
