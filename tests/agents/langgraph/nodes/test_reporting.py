@@ -124,9 +124,9 @@ async def test_blame_counts_as_one_rollback_and_no_failure(model, caplog):
     ]
     first, second = tree.steps[0].children
     assert [(it.kind, it.name, it.status) for it in first.children] == [
-        ("node", "a#1", "succeeded"),
+        ("node", "a#1", "blamed"),
         ("node", "b", "succeeded"),
-        ("node", "c#1", "rolled_back"),
+        ("node", "c#1", "rejected"),
         ("verdict", "step", "rejected"),
     ]
     assert [it.kind for it in second.children[1].children] == ["model"]
