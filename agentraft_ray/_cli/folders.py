@@ -15,6 +15,7 @@ import click
 from agentraft_ray._cli.basics import FAILED, OK
 from agentraft_ray._cli.options import pair
 from agentraft_ray._cli.output import Printer, echo
+from agentraft_ray._folders.diff import rejecting_hunk
 from agentraft_ray._folders.value import Folder, show_changes
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.display import format_count
@@ -94,13 +95,13 @@ async def read_diff(client: Client, run_id: str, step: str | None) -> str:
 
 def print_changes(folder: Folder, run_id: str) -> None:
     """Print a run's changes. A pipe gets a patch that Git applies exactly, or rejects."""
-    diff = show_changes(folder)
-    if not sys.stdout.isatty():
-        patch = folder.diff()
-        if _escape(patch) == patch:
-            diff = patch
-        else:  # Git quotes a hunk that has no file.
-            diff = f"@@ -0,0 +0,0 @@ For a patch, use: agentraft show {run_id} --diff\n{diff}"
+    if sys.stdout.isatty():
+        diff = show_changes(folder)
+    elif _escape(patch := folder.diff()) == patch:
+        diff = patch
+    else:
+        advice = f"For a patch, use: agentraft show {run_id} --diff"
+        diff = rejecting_hunk(advice) + show_changes(folder)
     print_diff(diff, is_exact=False)
 
 

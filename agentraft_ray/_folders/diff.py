@@ -68,13 +68,15 @@ def describe_entry(entry: TreeEntry | None) -> str:
     return f"{len(entry.data):,} bytes, mode {entry.mode}, digest {plain_digest(entry).hex()[:12]}"
 
 
-def rejecting_lines(path: str, cause: str) -> str:
-    """Return lines for which `git apply` prints a cause, and rejects the whole patch.
+def rejecting_hunk(message: str) -> str:
+    """Return a hunk without a file, which `git apply` quotes when it rejects the whole patch."""
+    return f"@@ -0,0 +0,0 @@ {message}\n"
 
-    Git quotes a hunk that has no file. The note keeps that hunk apart from the previous file.
-    """
+
+def rejecting_lines(path: str, cause: str) -> str:
+    """Return a `rejecting_hunk` for a path, after a note that separates it from the last file."""
     message = f"{_quote(path)} has no patch, because {cause}. Use Folder.apply_to()."
-    return f"{note_line(path, 'no patch')}@@ -0,0 +0,0 @@ {message}\n"
+    return note_line(path, "no patch") + rejecting_hunk(message)
 
 
 def _show_file(path: str, old: TreeEntry | None, new: TreeEntry | None) -> Iterator[str]:

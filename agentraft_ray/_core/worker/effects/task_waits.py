@@ -63,7 +63,7 @@ class TaskWait:
 
     @property
     def has_failed(self) -> bool:
-        """Whether a wait has raised or returned without the task's result, which is unread."""
+        """True if a wait has ended without the task's result, and no code has read that result."""
         if self._has_result_read or self._was_awaited:
             return False
         task = self._task
@@ -131,7 +131,7 @@ class TaskWaits:
 
     @property
     def has_raised(self) -> bool:
-        """Whether any wait has raised or left a task. Each shared wait is checked once."""
+        """True if any wait has raised an exception or has left a task pending."""
         reports = list(self._reports)
         if self.left or any(_has_raised(report, None) for report in reports):
             return True
