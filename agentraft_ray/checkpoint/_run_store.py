@@ -69,6 +69,7 @@ __all__ = [
     "RunStore",
     "ServerMemory",
     "StoreMemory",
+    "appended",
     "check_entries",
     "in_round_trips",
     "revoked_lease_error",
@@ -304,6 +305,12 @@ class AppendAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     token: OwnerToken
     index: int
     head: bytes
+
+
+def appended(entry: AppendEntry) -> AppendAnswer:
+    """Return the response to an append whose records are in the log."""
+    index = entry.index + len(entry.records)
+    return AppendAnswer(AnswerKind.APPENDED, entry.token, index, entry.new_head)
 
 
 class Command(NamedTuple):

@@ -39,6 +39,7 @@ from agentraft_ray.checkpoint._run_store import (
     RunPart,
     RunPlace,
     RunStatus,
+    appended,
     check_entries,
     revoked_lease_error,
 )
@@ -173,9 +174,7 @@ class LogTable:
         if row is None:
             return self._answer_without_log(entry)
         if self.is_duplicate(row, entry):
-            return AppendAnswer(
-                AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head
-            )
+            return appended(entry)
         refusal = self.refusal(row, entry)
         if refusal is not None:
             return AppendAnswer(refusal, row.token, len(row.records), row.head)
@@ -290,9 +289,7 @@ class LogTable:
         if tombstone is None:
             return AppendAnswer(AnswerKind.MISSING, NO_OWNER, 0, GENESIS)
         if tombstone.token == entry.token and tombstone.last_append == entry.append_id:
-            return AppendAnswer(
-                AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head
-            )
+            return appended(entry)
         expected = entry.token if entry.claim is None else entry.claim
         kind = AnswerKind.FINISHED if tombstone.token == expected else AnswerKind.FENCED
         return AppendAnswer(kind, tombstone.token, 0, tombstone.head)

@@ -50,6 +50,7 @@ from agentraft_ray.checkpoint._run_store import (
 from agentraft_ray.checkpoint.redis._archive_catalog import CatalogFile, FileEntry
 from agentraft_ray.checkpoint.redis._archived_runs import ArchivedRuns, ArchiveSettings
 from agentraft_ray.checkpoint.redis._group_commit import Write
+from agentraft_ray.checkpoint.redis._lanes import Lanes, LaneState
 from agentraft_ray.checkpoint.redis._scripts import Keys, Op, frame, lua
 from agentraft_ray.checkpoint.redis._sealed_rows import SealedRows
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
@@ -113,6 +114,7 @@ class Exported(NamedTuple):
     retention_s: float
     # Retained runs share a file only with those of the same batch and retention.
     hold: tuple[str, float]
+    lane_state: LaneState | None = None
 
     @property
     def expires_s(self) -> float:
@@ -130,6 +132,7 @@ class Archiver:
         self,
         calls: ServerCalls,
         keys: Keys,
+        lanes: Lanes,
         archived: ArchivedRuns,
         sealed: SealedRows,
         metas: Metas,
@@ -138,6 +141,7 @@ class Archiver:
     ) -> None:
         self._calls = calls
         self._keys = keys
+        self._lanes = lanes
         self._archived = archived
         self._sealed = sealed
         self._catalog = archived.catalog
@@ -323,26 +327,23 @@ class Archiver:
         return True
 
     async def export(self, candidates: Sequence[ListedRun]) -> list[Exported]:
-        """Read the runs' logs in one round trip, omitting runs that have changed meanwhile."""
-
-        async def fetch(client: Any) -> list[Any]:
-            pipeline = client.pipeline(transaction=False)
-            for position, meta in candidates:
-                keys = self._keys.run(position.run_id)
-                pipeline.hmget(keys.meta, _EXPORTED_FIELDS).pttl(keys.meta).hgetall(keys.blobs)
-                for start in range(0, meta.index, _PAGE_RECORDS):
-                    pipeline.lrange(keys.log, start, min(start + _PAGE_RECORDS, meta.index) - 1)
-            return list(await pipeline.execute())
-
+        """Read the runs' logs, omitting runs that have changed meanwhile."""
         seconds, micros = await self._calls.read(lambda client: client.time(), "")
-        replies = iter(await self._calls.read(fetch, ""))
+        in_lanes = await self._lanes.read({at.run_id: range(meta.index) for at, meta in candidates})
+        ordinary = [run for run in candidates if run.position.run_id not in in_lanes]
+        replies = iter(await self._fetch_ordinary(ordinary) if ordinary else ())
         found = []
         for position, meta in candidates:
-            (label, committed, restored, *ending), ttl_ms, blobs = itertools.islice(replies, 3)
+            state, records = in_lanes.get(position.run_id, (None, []))
+            if state is None:
+                (label, committed, restored, *ending), ttl_ms, blobs = itertools.islice(replies, 3)
+                for _ in range(0, meta.index, _PAGE_RECORDS):
+                    records += next(replies)
+            else:
+                label, committed, restored = state.label, state.committed, b""
+                ending = [state.admission, state.token, state.last, state.retention]
+                ttl_ms, blobs = MAX_RETENTION_S * 1000, {}
             end = RunEnd(*(value or b"" for value in ending))
-            records = [
-                record for _ in range(0, meta.index, _PAGE_RECORDS) for record in next(replies)
-            ]
             size = sum(map(len, records)) + sum(map(len, blobs.values()))
             if ttl_ms > 0 and (len(records), size) == (meta.index, meta.size_bytes):
                 fields = (label or b"", committed and int(committed), restored or b"")
@@ -360,8 +361,20 @@ class Archiver:
                 log_s, _, holders = Retention.decode(end.retention)
                 batch = run.run_id.partition(".")[0] if is_batch_run(run.run_id) else ""
                 hold = (batch, log_s) if holders else ("", -1.0)
-                found.append(Exported(run, end, max(retention_s, 1), hold))
+                found.append(Exported(run, end, max(retention_s, 1), hold, state))
         return found
+
+    async def _fetch_ordinary(self, candidates: Sequence[ListedRun]) -> list[Any]:
+        async def fetch(client: Any) -> list[Any]:
+            pipeline = client.pipeline(transaction=False)
+            for position, meta in candidates:
+                keys = self._keys.run(position.run_id)
+                pipeline.hmget(keys.meta, _EXPORTED_FIELDS).pttl(keys.meta).hgetall(keys.blobs)
+                for start in range(0, meta.index, _PAGE_RECORDS):
+                    pipeline.lrange(keys.log, start, min(start + _PAGE_RECORDS, meta.index) - 1)
+            return list(await pipeline.execute())
+
+        return await self._calls.read(fetch, "")
 
     # --- Writing one file ---
 
@@ -406,7 +419,7 @@ class Archiver:
         ]
         writer = (await self._calls.loop_state()).archive_writer
         replies = await writer.submit_all(
-            Write(Op.ARCHIVE, run_ids, items, [self._keys.run(run_id) for run_id in run_ids])
+            Write(Op.ARCHIVE, run_ids, items, [*map(self._keys.for_write, run_ids)])
         )
         for reply in replies:
             if isinstance(reply, Exception):

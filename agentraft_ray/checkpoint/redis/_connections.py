@@ -47,6 +47,7 @@ __all__ = [
     "is_full",
     "pack",
     "repair_for",
+    "unless_foreign",
 ]
 
 CALL_ERRORS = (RedisError, RedisClusterException, OSError)
@@ -129,6 +130,19 @@ def is_foreign_type(error: Exception) -> bool:
     """Return True if the error reports a key with an unexpected Redis type."""
     text = str(error)
     return "WRONGTYPE" in text or "wrong kind of value" in text
+
+
+def unless_foreign(reply: Any) -> Any:
+    """Return a pipeline reply, or None if it is a wrong-type error. Raise any other error.
+
+    If another program has overwritten one run's key, the other runs must stay visible. Reading that
+    run directly still raises `ForeignKey`.
+    """
+    if not isinstance(reply, Exception):
+        return reply
+    if is_foreign_type(reply):
+        return None
+    raise reply  # An error does not prove that the run is missing.
 
 
 Reply = Any

@@ -43,7 +43,7 @@ from agentraft_ray.checkpoint.redis._archiver import (
     in_thread,
 )
 from agentraft_ray.checkpoint.redis._memory import server_memories
-from agentraft_ray.checkpoint.redis._scripts import PAGE_TABLE, Keys, lua
+from agentraft_ray.checkpoint.redis._scripts import PAGE_TABLE, Keys, frame, lua
 from agentraft_ray.checkpoint.redis._sealed_rows import Lookup, SealedRows
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 from agentraft_ray.errors import ArchiveFileMissing, StoreUnavailable
@@ -56,7 +56,9 @@ _MAX_BYTES = 64 * 1024 * 1024
 _MAX_RUNS = 8_192
 _FULL_SHARE = 0.7  # The rest of the server's memory is left to the rows that are running.
 
-_SWITCH = lua("index_functions", "catalog_functions", "page_functions", "page_switch")
+_SWITCH = lua(
+    "index_functions", "catalog_functions", "page_functions", "lane_functions", "page_switch"
+)
 _EXPIRE = lua("index_functions", "catalog_functions", "page_functions", "page_expire")
 
 
@@ -329,7 +331,11 @@ class PageWriter:
             outcomes={},
             kept_until_s=int(time.time() + min(self._settings.backup_window_s, log_s)),
         )
-        script_keys = [*self._keys.batch(page.batch), self._keys.sweeps]
+        script_keys = [
+            *self._keys.batch(page.batch),
+            self._keys.sweeps,
+            self._keys.lane(page.batch),
+        ]
         arguments: list[str | bytes | int] = [
             *map(msgpack.encode, (registered, published, superseded)),
             page.series,
@@ -338,13 +344,18 @@ class PageWriter:
             len(old.withdrawn) if old else 0,
             PAGE_SWEEP + str(page),
             int(log_s * 1000),
-            len(keys),
         ]
+        entries, ordinary, in_lane = list[bytes](), list[bytes](), list[bytes]()
         for position, key in keys.items():
-            arguments += (position, key, rows.entries[position])
+            entries += (b"%d" % position, key.encode(), rows.entries[position])
         for export in exported:
-            script_keys += self._keys.run(export.run.run_id)
-            arguments += (export.run.run_id, export.run.head)
+            run_id = export.run.run_id
+            if (state := export.lane_state) is None:
+                script_keys += self._keys.run(run_id)
+                ordinary += (run_id.encode(), export.run.head)
+            else:
+                in_lane += (run_id.encode(), frame(state), state.record_count)
+        arguments += map(frame, (entries, ordinary, in_lane))
         return bool(await self._catalog.change(_SWITCH, name, *arguments, keys=script_keys))
 
     # --- Plans ---

@@ -7,7 +7,8 @@ from typing import Any
 
 from agentraft_ray.checkpoint._run_store import RunMeta, RunPart, RunPlace
 from agentraft_ray.checkpoint.redis._archiver import Metas
-from agentraft_ray.checkpoint.redis._connections import is_foreign_type
+from agentraft_ray.checkpoint.redis._connections import unless_foreign
+from agentraft_ray.checkpoint.redis._lanes import Lanes
 from agentraft_ray.checkpoint.redis._scripts import FIELDS, Keys
 from agentraft_ray.checkpoint.redis._server_calls import LoopState, ServerCalls
 from agentraft_ray.errors import ForeignKey
@@ -22,7 +23,8 @@ class RunIndex:
     An entry may be stale, so readers check it against the run's metadata and correct it.
     """
 
-    def __init__(self, calls: ServerCalls, keys: Keys, metas: Metas) -> None:
+    def __init__(self, calls: ServerCalls, keys: Keys, lanes: Lanes, metas: Metas) -> None:
+        self._lanes = lanes
         self._calls = calls
         self._metas = metas
         self._keys = keys
@@ -141,7 +143,17 @@ class RunIndex:
     async def fields(
         self, run_ids: Sequence[str], names: Sequence[str]
     ) -> list[list[bytes | None]]:
-        """Return fields of each run's meta hash, or an empty list for a key of another type."""
+        """Return fields of each run's metadata, or an empty list for a key of another type."""
+        states = await self._lanes.read_states(run_ids)
+        others = iter(await self._read_fields([run for run in run_ids if run not in states], names))
+        return [
+            [getattr(states[run_id], name) for name in names] if run_id in states else next(others)
+            for run_id in run_ids
+        ]
+
+    async def _read_fields(
+        self, run_ids: Sequence[str], names: Sequence[str]
+    ) -> list[list[bytes | None]]:
         keys = [self._keys.core(run_id)[0] for run_id in run_ids]
         if keys and not (await self._calls.loop_state()).connections.is_cluster:
             return list(await self._calls.run_script(FIELDS, keys, names))
@@ -156,19 +168,6 @@ class RunIndex:
             ]
 
         return await self._calls.read(fetch, "")
-
-
-def unless_foreign(reply: Any) -> Any:
-    """Return a pipeline reply, or None if it is a wrong-type error. Raise any other error.
-
-    If another program has overwritten one run's key, the other runs must stay visible. Reading that
-    run directly still raises `ForeignKey`.
-    """
-    if not isinstance(reply, Exception):
-        return reply
-    if is_foreign_type(reply):
-        return None
-    raise reply  # An error does not prove that the run is missing.
 
 
 def _chunks(names: Sequence[bytes]) -> Iterator[list[str]]:

@@ -13,7 +13,7 @@ from functools import cache, lru_cache
 from importlib.resources import files
 from typing import Any, NamedTuple
 
-from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken
+from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, row_of_run
 from agentraft_ray._util.stored_format import MARK
 from agentraft_ray.checkpoint._retention import Retention
 from agentraft_ray.checkpoint._run_store import (
@@ -24,6 +24,7 @@ from agentraft_ray.checkpoint._run_store import (
     ArchivePointer,
     NewRun,
     RunMeta,
+    appended,
 )
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.errors import ForeignKey, StoreError
@@ -40,6 +41,7 @@ __all__ = [
     "RELEASE",
     "RENEW",
     "REVOKED",
+    "ROW_KEY_CHARS",
     "SAVE",
     "TRANSITION",
     "Keys",
@@ -51,13 +53,17 @@ __all__ = [
     "decode_answer",
     "decode_meta",
     "decode_token",
+    "encode_token",
     "frame",
     "frame_list",
     "lua",
     "rejection_error",
     "sha1",
+    "unframe",
 ]
 
+
+ROW_KEY_CHARS = 24
 
 _length = struct.Struct(">I").pack
 _numbers = struct.Struct(">iI").pack
@@ -92,11 +98,23 @@ class Op:
     SCHEDULE = b"\x0b"
     LIFETIME = b"\x0c"
     HOLD = b"\x0d"
+    LANE = b"\x0e"
 
 
 def frame(fields: Iterable[bytes]) -> bytes:
     """Concatenate fields, each prefixed with its four-byte length."""
     return b"".join([_length(len(field)) + field for field in fields])
+
+
+def unframe(data: bytes) -> list[bytes]:
+    """Split the result of `frame`."""
+    fields = []
+    end = 0
+    while end < len(data):
+        start = end + 4
+        end = start + int.from_bytes(data[end:start])
+        fields.append(data[start:end])
+    return fields
 
 
 def frame_list(elements: Sequence[bytes]) -> list[bytes]:
@@ -110,7 +128,7 @@ FIELDS = lua("fields")
 PAGE_TABLE = lua("page_functions", "page_table")
 _FORMAT = f"local FORMAT = '{MARK}'\n"
 INDEX = _FORMAT + lua("index_functions", "index")
-TRANSITION = _FORMAT + lua("index_functions", "page_functions", "transition")
+TRANSITION = _FORMAT + lua("index_functions", "page_functions", "lane_functions", "transition")
 
 REVOKED = b"revoked"
 """The value of a revoked lease. A live lease has the value "1"."""
@@ -137,8 +155,9 @@ class RunKeys(NamedTuple):
 class Keys:
     """The names of all Redis keys that AgentRaft uses under one prefix."""
 
-    def __init__(self, prefix: str) -> None:
+    def __init__(self, prefix: str, *, has_lanes: bool = True) -> None:
         self.prefix = prefix
+        self._has_lanes = has_lanes
         self.format = f"{prefix}:{{runs}}:format"
         self.sweeps = f"{prefix}:{{runs}}:sweeps"
         self.open = f"{prefix}:{{runs}}:open"
@@ -171,6 +190,19 @@ class Keys:
         """
         stem = f"{self.prefix}:{{{run_id}}}:"
         return stem + "meta", stem + "log", stem + "tombstone"
+
+    def lane(self, batch: str) -> str:
+        """Return the key of a batch's lane."""
+        return f"{self.prefix}:{{{BATCH_TABLE_PREFIX}{batch}}}:lane"
+
+    def lane_of(self, run_id: str) -> tuple[str] | tuple[()]:
+        """Return the key of the lane that may have a run. Only the first run of a row has one."""
+        row = row_of_run(run_id) if self._has_lanes and run_id.count(".") == 1 else None
+        return () if row is None else (self.lane(row[0]),)
+
+    def for_write(self, run_id: str, count: int = 6) -> tuple[str, ...]:
+        """Return the first three or all six keys of a run, after that of any lane."""
+        return (*self.lane_of(run_id), *(self.core(run_id) if count == 3 else self.run(run_id)))
 
     def saved(self, task_id: str) -> str:
         """Return the key of a task's manually saved checkpoints."""
@@ -208,7 +240,8 @@ _REJECTIONS = {kind.value.encode(): kind for kind in AnswerKind}
 _STATUS = {"open": 1, "parked": 2, "finished": 3}
 
 
-def _encode_token(token: OwnerToken) -> bytes:
+def encode_token(token: OwnerToken) -> bytes:
+    """Encode an owner token as the server stores it."""
     return f"{token.epoch}:{token.owner}".encode()
 
 
@@ -220,7 +253,7 @@ def _append_header(
     return (
         Op.APPEND
         + bytes((wide, _STATUS[status], leased))
-        + frame((_encode_token(token), _encode_token(claim or token)))
+        + frame((encode_token(token), encode_token(claim or token)))
     )
 
 
@@ -256,7 +289,7 @@ def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tu
             + frame(records)
         )
     if not wide:
-        return item, keys.core(entry.run_id)
+        return item, keys.for_write(entry.run_id, 3)
     taken = [command_id.encode() for command_id in entry.taken]
     more = (
         entry.outcome.encode(),
@@ -265,17 +298,14 @@ def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tu
         *frame_list(entry.needs_blobs),
         *frame_list(taken),
     )
-    return item + frame(more), keys.run(entry.run_id)
+    return item + frame(more), keys.for_write(entry.run_id)
 
 
-def admit_item(
-    new: NewRun, nonce: bytes, default: Retention, row_key: str, searched_file: str
-) -> bytes:
+def admit_item(new: NewRun, default: Retention, row_key: str, searched_file: str) -> bytes:
     """Encode a new run for the Lua write script.
 
     Args:
         new: The run.
-        nonce: A value that lets the script recognize a retry.
         default: The retention of a run that has none.
         row_key: The key of the run's batch row, or "" if the run cannot be sealed.
         searched_file: The file of a page in which the caller has not found the run, or "".
@@ -290,8 +320,8 @@ def admit_item(
         new.admission,
         *frame_list(new.records),
         head,
-        nonce,
-        _encode_token(token),
+        new.nonce,
+        encode_token(token),
         append_id,
         new.label,
         (new.retention or default).encode(),
@@ -305,9 +335,7 @@ def admit_item(
 def decode_answer(entry: AppendEntry, reply: Any, url: str) -> AppendAnswer | StoreError:
     """Decode the script's reply to an append."""
     if reply == 1:
-        return AppendAnswer(
-            AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head
-        )
+        return appended(entry)
     if isinstance(reply, Exception):
         return as_store_error(reply)
     word = reply[0]

@@ -26,6 +26,7 @@ from agentraft_ray.checkpoint._run_store import (
     AppendEntry,
     ArchivePointer,
     RunMeta,
+    appended,
 )
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.checkpoint.redis._archived_runs import ArchivedRuns
@@ -78,8 +79,7 @@ class SealedRun(NamedTuple):
         """Return the answer to an append. Only the repetition of the last append succeeds."""
         token = decode_token(self.end.token)
         if (token, self.end.append_id) == (entry.token, entry.append_id):
-            index = entry.index + len(entry.records)
-            return AppendAnswer(AnswerKind.APPENDED, token, index, entry.new_head)
+            return appended(entry)
         is_owner = token == (entry.claim or entry.token)
         kind = AnswerKind.FINISHED if is_owner else AnswerKind.FENCED
         meta = self.meta()

@@ -28,6 +28,7 @@ from agentraft_ray.checkpoint.redis._archiver import Archiver
 from agentraft_ray.checkpoint.redis._connections import pack
 from agentraft_ray.checkpoint.redis._durability import parse_durability
 from agentraft_ray.checkpoint.redis._group_commit import CommitTally
+from agentraft_ray.checkpoint.redis._lanes import Lanes
 from agentraft_ray.checkpoint.redis._page_writer import PageWriter
 from agentraft_ray.checkpoint.redis._run_index import RunIndex
 from agentraft_ray.checkpoint.redis._scripts import DENIED, KEEP_SAVED, SAVE, Keys
@@ -35,6 +36,7 @@ from agentraft_ray.checkpoint.redis._sealed_rows import SealedRows
 from agentraft_ray.checkpoint.redis._server_calls import ServerAddress, ServerCalls
 from agentraft_ray.checkpoint.redis._store_removal import RemovalMethods
 from agentraft_ray.checkpoint.redis._store_tables import TableMethods
+from agentraft_ray.checkpoint.redis._url import parse_url
 from agentraft_ray.errors import ForeignKey, InvalidConfig, MissingExtra, StoreError
 from agentraft_ray.limits import Limits
 
@@ -89,7 +91,7 @@ class RedisCheckpointStore(RemovalMethods, TableMethods):
         self.url = url
         self.durability = durability
         self.limits = limits or Limits()
-        self.keys = Keys(prefix)
+        self.keys = Keys(prefix, has_lanes=parse_url(url).kind != "cluster")
         address = ServerAddress(
             url, parse_durability(durability), max_connections, timeout_s, options, server
         )
@@ -99,13 +101,15 @@ class RedisCheckpointStore(RemovalMethods, TableMethods):
         log_s = self.archive.retention_s
         self.retention = Retention(log_s, max(log_s, self.limits.idempotency_ttl_s))
         self._calls = calls = ServerCalls(address, self.keys, self.limits)
-        self._index = RunIndex(calls, self.keys, self.metas)
+        self._lanes = Lanes(calls, self.keys)
+        self._index = RunIndex(calls, self.keys, self._lanes, self.metas)
         self._archived = ArchivedRuns(calls, self.keys, self.archive.location, directory)
         self._sealed = SealedRows(calls, self.keys, self._archived)
         self._paged_tables: set[str] = set()  # The tables that are known to have sealed rows.
         self._archiver = Archiver(
             calls,
             self.keys,
+            self._lanes,
             self._archived,
             self._sealed,
             self.metas,

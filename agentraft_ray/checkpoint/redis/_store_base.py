@@ -9,6 +9,7 @@ from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
 from agentraft_ray.checkpoint.redis._archive_schedule import ArchiveSchedule
 from agentraft_ray.checkpoint.redis._archived_runs import ArchivedRuns, ArchiveSettings
 from agentraft_ray.checkpoint.redis._archiver import Archiver
+from agentraft_ray.checkpoint.redis._lanes import Lanes
 from agentraft_ray.checkpoint.redis._page_writer import PageWriter
 from agentraft_ray.checkpoint.redis._run_index import RunIndex
 from agentraft_ray.checkpoint.redis._scripts import Keys, as_store_error
@@ -27,6 +28,7 @@ class RedisStoreBase(LoggedCheckpointStore):
     archive: ArchiveSettings
     pages: PageWriter
     _calls: ServerCalls
+    _lanes: Lanes
     _index: RunIndex
     _archived: ArchivedRuns
     _sealed: SealedRows

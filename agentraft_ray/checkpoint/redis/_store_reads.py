@@ -20,8 +20,9 @@ from agentraft_ray.checkpoint._run_store import (
     StoreMemory,
     in_round_trips,
 )
+from agentraft_ray.checkpoint.redis._connections import unless_foreign
 from agentraft_ray.checkpoint.redis._memory import server_memories
-from agentraft_ray.checkpoint.redis._run_index import CHUNK, unless_foreign
+from agentraft_ray.checkpoint.redis._run_index import CHUNK
 from agentraft_ray.checkpoint.redis._scripts import TRANSITION, Op, decode_meta
 from agentraft_ray.checkpoint.redis._store_base import RedisStoreBase, raise_if_error
 from agentraft_ray.errors import ArchiveFileMissing, StoreError
@@ -37,9 +38,14 @@ class ReadMethods(RedisStoreBase):
 
         This takes one round trip per 500 runs, and per slot on a Redis Cluster.
         """
+        distinct = [*dict.fromkeys(map(check_run_id, run_ids))]
+        try:
+            in_lanes = await self._lanes.read_states(distinct)
+        except StoreError as error:
+            return [error] * len(run_ids)
         state = await self._calls.loop_state()
         by_slot: dict[int, list[str]] = {}
-        for run_id in dict.fromkeys(map(check_run_id, run_ids)):
+        for run_id in (run_id for run_id in distinct if run_id not in in_lanes):
             by_slot.setdefault(state.connections.slot(self.keys.run(run_id).meta), []).append(
                 run_id
             )
@@ -48,7 +54,9 @@ class ReadMethods(RedisStoreBase):
             for ids in by_slot.values()
             for start in range(0, len(ids), CHUNK)
         ]
-        found: dict[str, RunMeta | StoreError | None] = {}
+        found: dict[str, RunMeta | StoreError | None] = {
+            run_id: lane_state.meta() for run_id, lane_state in in_lanes.items()
+        }
         for part in await asyncio.gather(*map(self._metas, parts)):
             found |= part
         if missing := [run_id for run_id, meta in found.items() if meta is None]:
@@ -105,7 +113,7 @@ class ReadMethods(RedisStoreBase):
             await self._read(
                 run_id,
                 key,
-                lambda client: client.lrange(key, start, last),
+                lambda client: self._lanes.read_log(client, run_id, start, last),
                 lambda at: self._archived.records(at, start, count),
             )
         )
@@ -126,7 +134,11 @@ class ReadMethods(RedisStoreBase):
         metas = {run_id: meta for run_id, meta in pairs if meta and not meta.expired}
         stored = [run_id for run_id, meta in metas.items() if meta.archived is None]
         for part in in_round_trips(stored, metas.__getitem__):
-            found |= await self._calls.read(partial(fetch, part), "")
+            positions = {run_id: range(min(count, metas[run_id].index)) for run_id in part}
+            for run_id, run in (await self._lanes.read(positions)).items():
+                found[run_id] = run.values
+            if ordinary := [run_id for run_id in part if run_id not in found]:
+                found |= await self._calls.read(partial(fetch, ordinary), "")
         if pointers := [meta.archived for meta in metas.values() if meta.archived]:
             found |= await self._archived.run(self._archived.first_records, pointers, count)
         # A single read follows a run that has just moved, or raises the reason why it is missing.
@@ -164,7 +176,7 @@ class ReadMethods(RedisStoreBase):
             self._read_blocking(
                 run_id,
                 key,
-                lambda client: client.lrange(key, start, last),
+                lambda client: self._lanes.read_log(client, run_id, start, last),
                 lambda at: self._archived.records(at, start, count),
             )
         )
@@ -296,7 +308,12 @@ class ReadMethods(RedisStoreBase):
         archived = iter(
             await self._archived.run(self._archived.briefs, pointers) if pointers else ()
         )
-        stored = iter(await self._briefs([run for run in runs if run[1].archived is None]))
+        on_server = [(run_id, meta) for run_id, meta in runs if meta.archived is None]
+        in_lanes = await self._lanes.read({run_id: [meta.index - 1] for run_id, meta in on_server})
+        ordinary = iter(await self._briefs([run for run in on_server if run[0] not in in_lanes]))
+        stored = (
+            in_lanes[run].brief() if run in in_lanes else next(ordinary) for run, _ in on_server
+        )
         return [next(stored if meta.archived is None else archived) for _, meta in runs]
 
     async def _briefs(self, runs: Sequence[tuple[str, RunMeta]]) -> list[RunBrief]:

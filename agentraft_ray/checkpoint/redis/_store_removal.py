@@ -31,7 +31,7 @@ class RemovalMethods(WriteMethods):
         """Delete a finished run's log, keep a summary of the run, and return the bytes freed."""
         await self._check_writer(records=False)
         state = await self._calls.loop_state()
-        keys = self.keys.run(check_run_id(run_id))
+        keys = self.keys.for_write(check_run_id(run_id))
         await self._sealed.release(run_id)
         reply = await state.writer.submit(one_write(Op.DELETE, run_id, (b"",), keys))
         pointer = None
@@ -64,7 +64,9 @@ class RemovalMethods(WriteMethods):
         writer = (await self._calls.loop_state()).writer
         for start in range(0, len(run_ids), CHUNK):
             chunk = check_run_ids(list(run_ids[start : start + CHUNK]))
-            write = Write(Op.ERASE, chunk, [Op.ERASE] * len(chunk), [*map(self.keys.run, chunk)])
+            write = Write(
+                Op.ERASE, chunk, [Op.ERASE] * len(chunk), [*map(self.keys.for_write, chunk)]
+            )
             for run_id, reply in zip(chunk, await writer.submit_all(write), strict=True):
                 raise_if_error(reply)
                 writer.note("drop", run_id)

@@ -17,6 +17,16 @@ class RetentionMethods(RedisStoreBase):
 
     async def lifetimes(self, run_ids: Sequence[str]) -> dict[str, Lifetime]:
         """Return the recorded retention and the age of each run that has a log or a tombstone."""
+        in_lanes = await self._lanes.read(dict.fromkeys(run_ids, ("end",)))
+        found = {}
+        if in_lanes:
+            seconds, micros = await self._calls.read(lambda client: client.time(), "")
+            for run_id, (state, ends) in in_lanes.items():
+                age_s = max(0.0, seconds + micros / 1e6 - int(ends[0]) / 1000) if ends else None
+                found[run_id] = Lifetime(Retention.decode(state.retention), age_s, True)
+        return found | await self._ordinary_lifetimes([run for run in run_ids if run not in found])
+
+    async def _ordinary_lifetimes(self, run_ids: Sequence[str]) -> dict[str, Lifetime]:
         if not run_ids:
             return {}
         state = await self._calls.loop_state()
@@ -77,7 +87,9 @@ class RetentionMethods(RedisStoreBase):
         await self.schedule_sweeps({run_id: life.retention.log_s})
         fields = (life.retention.with_holder(run_id).encode(),)
         state = await self._calls.loop_state()
-        await state.writer.submit(one_write(Op.HOLD, run_id, fields, self.keys.core(run_id)))
+        await state.writer.submit(
+            one_write(Op.HOLD, run_id, fields, self.keys.for_write(run_id, 3))
+        )
 
     async def due_sweeps(self, count: int) -> list[str]:
         """Return up to `count` scheduled names that are due."""

@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 from copy import copy
 from typing import Any
 
+from msgspec.structs import replace
+
 from agentraft_ray._util.identity import check_run_id, check_run_ids
 from agentraft_ray.checkpoint._run_store import (
     MAX_INBOX,
@@ -18,6 +20,7 @@ from agentraft_ray.checkpoint._run_store import (
     AppendEntry,
     Command,
     NewRun,
+    appended,
     check_entries,
 )
 from agentraft_ray.checkpoint.memory import inbox_full
@@ -54,7 +57,19 @@ class WriteMethods(ReadMethods, LeaseMethods, RetentionMethods):
         check_run_ids([new.run_id for new in admissions])
         try:
             await self._check_writer()
-            return await self._admit(admissions, {})
+            # The nonce lets an ordinary admission recognize a run that has entered its lane.
+            nonces = secrets.token_bytes(8 * len(admissions))
+            admissions = [
+                replace(new, nonce=new.nonce or nonces[8 * at : 8 * at + 8])
+                for at, new in enumerate(admissions)
+            ]
+            pairs = list(zip(admissions, await self._lanes.admit(admissions), strict=True))
+            ordinary = [new for new, is_in_lane in pairs if not is_in_lane]
+            answers = iter(await self._admit(ordinary, {}) if ordinary else ())
+            return [
+                Admission(True, new.meta()) if is_in_lane else next(answers)
+                for new, is_in_lane in pairs
+            ]
         except StoreError as error:
             return [copy(error) for _ in admissions]
 
@@ -98,15 +113,15 @@ class WriteMethods(ReadMethods, LeaseMethods, RetentionMethods):
     async def _submit_admissions(
         self, state: LoopState, admissions: Sequence[NewRun], searched: Mapping[str, str]
     ) -> list[Any]:
-        nonces = secrets.token_bytes(8 * len(admissions))
         items = []
         keys = []
-        for at, new in enumerate(admissions):
+        for new in admissions:
             batch, row_key = self._sealed.row_of(new.run_id) or ("", "")
-            nonce = new.nonce or nonces[8 * at : 8 * at + 8]
             file = searched.get(new.run_id, "")
-            items.append(admit_item(new, nonce, self.retention, row_key, file))
-            keys.append((*self.keys.run(new.run_id), *(self.keys.batch(batch) if batch else ())))
+            items.append(admit_item(new, self.retention, row_key, file))
+            keys.append(
+                (*self.keys.for_write(new.run_id), *(self.keys.batch(batch) if batch else ()))
+            )
         write = Write(Op.ADMIT, [new.run_id for new in admissions], items, keys)
         retained = {
             new.run_id: new.retention.log_s
@@ -139,6 +154,22 @@ class WriteMethods(ReadMethods, LeaseMethods, RetentionMethods):
 
     async def append_many(self, entries: Sequence[AppendEntry]) -> list[AppendAnswer | StoreError]:
         """Perform several appends, and return the outcome or error for each in order."""
+        if not entries:
+            return []
+        check_run_ids([entry.run_id for entry in entries])
+        check_entries(entries)
+        try:
+            await self._check_writer()
+            pairs = list(zip(entries, await self._lanes.append(entries), strict=True))
+        except StoreError as error:
+            return [copy(error) for _ in entries]  # Raising an exception modifies it, so copy it.
+        ordinary = [entry for entry, is_in_lane in pairs if not is_in_lane]
+        answers = iter(await self._append_ordinary(ordinary) if ordinary else ())
+        return [appended(entry) if is_in_lane else next(answers) for entry, is_in_lane in pairs]
+
+    async def _append_ordinary(
+        self, entries: Sequence[AppendEntry]
+    ) -> list[AppendAnswer | StoreError]:
         answers = await self._send_appends(entries)
         for position, entry in enumerate(entries):
             try:
@@ -188,19 +219,15 @@ class WriteMethods(ReadMethods, LeaseMethods, RetentionMethods):
     async def _send_appends(
         self, entries: Sequence[AppendEntry]
     ) -> list[AppendAnswer | StoreError]:
-        if not entries:
-            return []
-        run_ids = check_run_ids([entry.run_id for entry in entries])
-        check_entries(entries)
+        run_ids = [entry.run_id for entry in entries]
         state = await self._calls.loop_state()
         claimed = {_claimed_from(entry) for entry in entries if entry.claim is not None} - {""}
         try:
-            await self._check_writer()
             live = await self._live_owners(list(claimed)) if claimed else claimed
             # On a Redis Cluster the index is in another slot. Readers skip an entry without a wait.
             await self._change_waits([wait for entry in entries for wait in entry.listed], ())
         except StoreError as error:
-            return [copy(error) for _ in entries]  # Raising an exception modifies it, so copy it.
+            return [copy(error) for _ in entries]
         encoded = [
             append_item(entry, entry.claim is not None and _claimed_from(entry) in live, self.keys)
             for entry in entries
@@ -267,7 +294,7 @@ class WriteMethods(ReadMethods, LeaseMethods, RetentionMethods):
         state = await self._calls.loop_state()
         fields = (command.id.encode(), command.body, secrets.token_bytes(8))
         reply = await state.writer.submit(
-            one_write(Op.PUSH, run_id, fields, self.keys.run(check_run_id(run_id)))
+            one_write(Op.PUSH, run_id, fields, self.keys.for_write(check_run_id(run_id)))
         )
         if isinstance(reply, list):
             if reply[0] == b"full":

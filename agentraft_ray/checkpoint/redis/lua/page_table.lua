@@ -50,10 +50,10 @@ end
 -- Arguments: a page's number. Returns the fields of `OpenRows`.
 function operations.open_rows()
   if not series then return false end
-  local entries, first = {}, ARGV[2] * PAGE_ROWS
-  for position = first, first + PAGE_ROWS - 1 do
-    local entry = call('HGET', TABLE, string.format('r%d', position))
-    if entry then entries[#entries + 1] = {position, entry} end
+  local entries, fields, first = {}, {}, ARGV[2] * PAGE_ROWS
+  for i = 1, PAGE_ROWS do fields[i] = string.format('r%d', first + i - 1) end
+  for i, entry in ipairs(call('HMGET', TABLE, unpack(fields))) do
+    if entry then entries[#entries + 1] = {first + i - 1, entry} end
   end
   local state = call('HGET', INDEX, page_field(series, ARGV[2]))
   return {series, state or '', call('HGET', TABLE, 'retention') or '', entries}

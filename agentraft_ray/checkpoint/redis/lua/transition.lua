@@ -30,10 +30,16 @@
 -- - SCHEDULE: a list of alternating names and delays in ms, or '' to remove the name. Its only key
 --   is the schedule of sweeps.
 -- - HOLD: the new retention of an unfinished run. It has the keys of META.
+-- - LANE: finished (one byte), position of the first record and number of records (four bytes each),
+--   run id, expected state, new state, records. Its key is the lane. Without an expected state, it
+--   admits the run: the delay of its sweep in ms follows, and its further keys are the run's meta
+--   and tombstone, the index of sealed rows and the schedule of sweeps. Returns 1, or 0 if the write
+--   must be repeated as an ADMIT or APPEND.
 -- - LIFETIME: no fields, and the keys of META. Returns {has log, age in ms or -1, retention}, or 0.
 --
 -- KEYS: the keys of each item in order, followed by the format mark and the index keys. An item has
--- all six `RunKeys`, except that META and a non-wide APPEND have the first three.
+-- all six `RunKeys`, except that META and a non-wide APPEND have the first three. In an item
+-- that changes the first run of a row, they follow the key of the batch's lane.
 --
 -- Replies: a number means success (1 for APPEND, and for an ADMIT that created the run). An array
 -- that starts with a string means rejection. META, and ADMIT for an existing run, return {created,
@@ -42,7 +48,7 @@
 -- an archived run, plus {retention, finish time} unless the run was erased. Without the index, an
 -- APPEND that finishes a run returns 2 plus the milliseconds until its log expires.
 --
--- This file is appended to index_functions.lua and page_functions.lua.
+-- This file is appended to index_functions.lua, page_functions.lua and lane_functions.lua.
 
 local KEYS, HAS_INDEX, STATUS = KEYS, ARGV[5] == '1', {'open', 'parked', 'finished'}
 local LONGEST_MS, INBOX_MAX = ARGV[1], tonumber(ARGV[2])
@@ -59,7 +65,7 @@ end
 
 local function take_many(count)
   local list = {}
-  for i = 1, count do list[i] = take() end
+  for i = 1, count do list[i], cursor = unpack_fields('>I4c0', items, cursor) end
   return list
 end
 
@@ -174,21 +180,29 @@ local function list_ended()
   ended = {}
 end
 
-local function finish(at, outcome, head, token, append_id, has_more)
+local function list_end(id, outcome, log_ms)
+  ended[#ended + 1] = {id, next_score(), outcome, ms_from_now(log_ms)}
+  if #ended == 200 then list_ended() end
+end
+
+-- Writes the tombstone of a finished run, lets its keys expire, and returns the log's retention.
+local function retire(at, outcome, head, token, append_id, has_more, ended_ms)
   local m = call('HMGET', KEYS[at], 'admission', 'retention')
   local log_ms, id_ms = string.match(m[2] or '', '^(%d+) (%d+)$')
   -- The run has holders.
   if not log_ms then log_ms, id_ms = LONGEST_MS, LONGEST_MS end
-  local life = {m[2] or '', tonumber(ms_from_now(0))}
+  local life = {m[2] or '', tonumber(ended_ms)}
   local stone = cmsgpack.pack({m[1], outcome, head, token, append_id, life})
   call('SET', KEYS[at + 2], stone, 'PX', id_ms == '0' and '1' or id_ms)
   for k = 0, has_more and 5 or 1 do
     if k ~= 2 then call('PEXPIRE', KEYS[at + k], log_ms) end
   end
-  if HAS_INDEX then
-    ended[#ended + 1] = {run_id(at), next_score(), outcome, ms_from_now(log_ms)}
-    if #ended == 200 then list_ended() end
-  end
+  return log_ms
+end
+
+local function finish(at, outcome, head, token, append_id, has_more)
+  local log_ms = retire(at, outcome, head, token, append_id, has_more, ms_from_now(0))
+  if HAS_INDEX then list_end(run_id(at), outcome, log_ms) end
   return HAS_INDEX and 1 or 2 + log_ms
 end
 
@@ -232,6 +246,41 @@ local function take_keys(count)
   return next_key - count
 end
 
+-- Moves a run from its lane to its own keys. It stays if another program has taken one of those,
+-- which the operation then reports.
+local function leave_lane(at, lane)
+  local key = string.sub(run_id(at), -ROW_KEY_CHARS)
+  local state = try('HGET', lane, key)
+  if type(state) ~= 'string' or call('EXISTS', unpack(KEYS, at, at + 2)) > 0 then return end
+  local m, meta = {}, {}
+  for i, value in ipairs(unframe(state)) do
+    m[STATE_FIELDS[i]], meta[2 * i - 1], meta[2 * i] = value, STATE_FIELDS[i], value
+  end
+  local fields = add_lane_fields({}, key, m.record_count)
+  local values = call('HMGET', lane, unpack(fields))
+  call('HDEL', lane, unpack(fields))  -- A full server accepts a script that starts with a removal.
+  call('HSET', KEYS[at], unpack(meta, 1, #meta - 2))
+  for i = 3, #values do
+    if not values[i] then break end  -- Readers report the damaged log.
+    call('RPUSH', KEYS[at + 1], values[i])
+  end
+  if m.status == 'finished' then
+    retire(at, m.outcome, m.head, m.token, m.last, false, values[2] or ms_from_now(0))
+  end
+end
+
+local function take_lane()
+  return string.sub(KEYS[next_key], -5) == ':lane' and KEYS[take_keys(1)]
+end
+
+-- Takes the keys of a run that is about to change, which therefore leaves its lane.
+local function take_run(count)
+  local lane = take_lane()
+  local at = take_keys(count)
+  if lane then leave_lane(at, lane) end
+  return at
+end
+
 -- Returns the reply to an append that does not simply continue an open log,
 -- or nil if the append may be written anyway.
 local function refusal(at, m, wide, leased, token, expected, position, append_id, head)
@@ -252,7 +301,7 @@ local function append()
     count, outcome, acted, blobs, needs, taken
   wide, status, leased, token, expected, committed, position, append_id, head, new_head, count,
     cursor = unpack_fields('>BBBI4c0I4c0i4I4I4c0I4c0I4c0I4', items, cursor)
-  local at, records = take_keys(wide > 0 and 6 or 3), count == 1 and {take()} or take_many(count)
+  local at, records = take_run(wide > 0 and 6 or 3), count == 1 and {take()} or take_many(count)
   if wide > 0 then
     outcome, acted, blobs, needs, taken = take(), take(), take_list(), take_list(), take_list()
   end
@@ -295,7 +344,7 @@ local function append()
 end
 
 local function admit()
-  local at = take_keys(6)
+  local at = take_run(6)
   local admission, records, head, nonce, token, append_id =
     take(), take_list(), take(), take(), take(), take()
   local label, retention, blobs = take(), take(), take_list()
@@ -332,8 +381,42 @@ local function admit()
   return 1
 end
 
+local is_marked = false
+
+-- Lists a run that is about to enter a lane, or returns false if it may exist elsewhere.
+local function open_in_lane(id, key, at, sweep_ms)
+  if call('EXISTS', KEYS[at], KEYS[at + 1]) > 0 then return false end
+  local is_readable, series = pcall(find_key, KEYS[at + 2], key)
+  if not is_readable or series then return false end
+  if not is_marked then call('SET', KEYS[#KEYS - 5], FORMAT, 'NX') end
+  is_marked = true
+  return type(try('ZADD', KEYS[at + 3], ms_from_now(sweep_ms), id)) == 'number'
+    and type(try('ZADD', OPEN, next_score(), id)) == 'number'
+end
+
+local function write_lane()
+  local is_finished, first, count, id, expected, new
+  is_finished, first, count, id, expected, new, cursor =
+    unpack_fields('>BI4I4I4c0I4c0I4c0', items, cursor)
+  local lane, key = KEYS[take_keys(1)], string.sub(id, -ROW_KEY_CHARS)
+  local fields = {key, new}
+  for i = 1, count do
+    fields[2 * i + 1], fields[2 * i + 2] = format('%s:%d', key, first + i - 1), take()
+  end
+  local at, sweep_ms = expected == '' and take_keys(4), expected == '' and take()
+  local state = try('HGET', lane, key) or ''
+  if state == new then return 1 end  -- The first reply was lost.
+  if state ~= expected or at and not open_in_lane(id, key, at, sweep_ms) then return 0 end
+  if is_finished == 1 then
+    fields[2 * count + 3], fields[2 * count + 4] = key .. ':end', ms_from_now(0)
+  end
+  call('HSET', lane, unpack(fields))
+  if is_finished == 1 then list_end(id, 'succeeded', LONGEST_MS) end
+  return 1
+end
+
 local function push()
-  local at, e = take_keys(6), {id = take(), body = take(), nonce = take()}
+  local at, e = take_run(6), {id = take(), body = take(), nonce = take()}
   local status = redis.pcall('HGET', KEYS[at], 'status')
   if type(status) == 'table' then return failed(status.err, KEYS[at]) end
   if not status then return 0 end
@@ -350,7 +433,7 @@ local function push()
 end
 
 local function delete()
-  local at, pointer = take_keys(6), take()
+  local at, pointer = take_run(6), take()
   local m = redis.pcall('HMGET', KEYS[at], 'status', 'size')
   if m.err then return failed(m.err, KEYS[at]) end
   if not m[1] then
@@ -373,7 +456,7 @@ end
 -- A restored run rejects every file that was written before its restoration,
 -- because such a file may be deleted.
 local function archive()
-  local at, head, restored, pointer, ends = take_keys(6), take(), take(), take(), take()
+  local at, head, restored, pointer, ends = take_run(6), take(), take(), take(), take()
   local m = try('HMGET', KEYS[at], 'admission', 'outcome', 'head', 'token', 'last', 'status',
     'restored')
   if not m[1] then
@@ -408,7 +491,12 @@ end
 
 -- The tombstone of an erased run never expires, and fences every owner.
 local function erase()
+  local lane = take_lane()
   local at = take_keys(6)
+  if lane then
+    call('UNLINK', unpack(KEYS, at, at + 2))  -- Foreign data would keep the run in its lane.
+    leave_lane(at, lane)
+  end
   call('UNLINK', unpack(KEYS, at, at + 5))
   call('SET', KEYS[at + 2], cmsgpack.pack({'', 'erased', string.rep('\0', 32), NO_OWNER, ''}))
   return 1
@@ -423,19 +511,18 @@ local function change()
   if found.err then return failed(found.err, key) end
   local version, journal = found[1] or '', found[2] or ''
   local holds = string.sub(journal, 1, #consumed) == consumed
-  for i = 1, holds and #expected or 0, 2 do
-    local value = call('HGET', key, expected[i])
-    if not value and found[3] and expected[i + 1] ~= '' then return {0, version, journal, 1} end
-    holds = (value or '') == expected[i + 1]
+  local names = {}
+  for i = 1, holds and #expected or 0, 2 do names[#names + 1] = expected[i] end
+  for i, value in ipairs(call_in_chunks('HMGET', key, names)) do
+    if not value and found[3] and expected[2 * i] ~= '' then return {0, version, journal, 1} end
+    holds = (value or '') == expected[2 * i]
     if not holds then break end
   end
   for i = 1, #ceilings, 2 do
     holds = holds and tonumber(call('HGET', key, ceilings[i]) or 0) <= tonumber(ceilings[i + 1])
   end
   if not holds then return {0, version, journal} end
-  for from = 1, #values, 200 do
-    call('HSET', key, unpack(values, from, math.min(from + 199, #values)))
-  end
+  call_in_chunks('HSET', key, values)
   for i = 1, #increments, 2 do call('HINCRBY', key, increments[i], increments[i + 1]) end
   if consumed ~= '' then journal = string.sub(journal, #consumed + 1) end
   if consumed ~= '' or appended ~= '' then
@@ -480,14 +567,14 @@ local function lifetime()
 end
 
 local function hold()
-  local key, retention = KEYS[take_keys(3)], take()
+  local key, retention = KEYS[take_run(3)], take()
   local status = try('HGET', key, 'status')
   if status == 'open' or status == 'parked' then call('HSET', key, 'retention', retention) end
   return 1
 end
 
 local ops = {append, admit, push, delete, meta, change, archive, restore, list, erase,
-  schedule, lifetime, hold}
+  schedule, lifetime, hold, write_lane}
 local answers = {}
 for i = 1, tonumber(ARGV[3]) do
   cursor = cursor + 1
