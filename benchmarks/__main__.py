@@ -137,6 +137,11 @@ _PERFORMANCE = Suite(
             "What does a typed prompt cost per row, here and in other systems?",
             ("cluster", "openai"),
         ),
+        "store-ceiling": Entry(
+            "performance.rows.ceiling:main",
+            "How many rows per second can one Valkey server store?",
+            ("openai",),
+        ),
         "interfaces": Entry(
             "performance.interfaces.command:main",
             "What does each feature cost through each interface, at two sizes?",

@@ -215,5 +215,5 @@ def is_ours(keys: Keys, key: str) -> bool:
     return (
         head == keys.prefix
         and bool(inside)
-        and suffix[1:] in {*RunKeys._fields, "saved", "table", "sealed", "barrier"}
+        and suffix[1:] in {*RunKeys._fields, "saved", "table", "sealed", "lane", "barrier"}
     )
