@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
+from weakref import WeakKeyDictionary
 
 from agentraft_ray._util.identity import is_batch_run
 from agentraft_ray.checkpoint._retention import OWN_ROW, RETENTION_FIELD, Retention
@@ -19,6 +21,7 @@ class InheritedRetention:
     def __init__(self, store: RunStore) -> None:
         self._store = store
         self._batches: dict[str, tuple[float, Retention]] = {}
+        self._reading = WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Lock]()
 
     async def of(self, sources: dict[str, str]) -> dict[str, Retention]:
         """Return the retention of new runs, given the parent or origin of each, or ""."""
@@ -29,7 +32,8 @@ class InheritedRetention:
             if source in known:
                 found[run_id] = known[source].retention.with_holder(source)
             elif is_batch_run(run_id):
-                found[run_id] = await self._of_row(run_id.partition(".")[0])
+                batch = run_id.partition(".")[0]
+                found[run_id] = self._find_cached(batch) or await self._read(batch)
             else:
                 found[run_id] = self._store.retention
         return found
@@ -38,15 +42,19 @@ class InheritedRetention:
         """Discard the cached retention of a batch."""
         self._batches.pop(batch, None)
 
-    async def _of_row(self, batch: str) -> Retention:
-        cached = self._batches.get(batch)
-        if cached is None or cached[0] < time.monotonic():
+    def _find_cached(self, batch: str) -> Retention | None:
+        expires_at, retention = self._batches.get(batch, (0.0, None))
+        return retention if time.monotonic() < expires_at else None
+
+    async def _read(self, batch: str) -> Retention:
+        # The rows of a wave start together, and only the first needs to read.
+        async with self._reading.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
+            if cached := self._find_cached(batch):
+                return cached
             _, [data] = await self._store.read_table(BATCH_TABLE_PREFIX + batch, [RETENTION_FIELD])
-            retention = Retention.decode(data) if data else self._store.retention
+            stored = Retention.decode(data) if data else self._store.retention
+            retention = stored.with_holder(OWN_ROW)
             if len(self._batches) >= _MAX_CACHED:
                 self._batches.clear()
-            cached = self._batches[batch] = (
-                time.monotonic() + _CACHE_S,
-                retention.with_holder(OWN_ROW),
-            )
-        return cached[1]
+            self._batches[batch] = (time.monotonic() + _CACHE_S, retention)
+            return retention

@@ -238,7 +238,8 @@ class Lanes:
             for run_id in run_ids:
                 state, *others = itertools.islice(values, 1 + len(wanted[run_id]))
                 if state is not None:
-                    found[run_id] = LaneRun(LaneState(*unframe(state)), [*filter(None, others)])
+                    present = [value for value in others if value is not None]
+                    found[run_id] = LaneRun(LaneState(*unframe(state)), present)
         return found
 
     def read_log(self, client: Any, run_id: str, start: int, last: int) -> Any:
@@ -259,7 +260,7 @@ def _is_plain(entry: AppendEntry) -> bool:
     """Return True if an append only adds records to a run that continues or succeeds."""
     needs_other_keys = entry.blobs or entry.needs_blobs or entry.taken
     changes_waits = entry.listed or entry.unlisted
-    is_untroubled = entry.status == "open" or entry.outcome == "succeeded"
+    is_untroubled = (entry.status, entry.outcome) in (("open", ""), ("finished", "succeeded"))
     return is_untroubled and not (entry.claim or entry.reopens or needs_other_keys or changes_waits)
 
 
