@@ -27,6 +27,7 @@ from agentraft_ray._core.protocol.data.records import (
     Record,
     RunAdmitted,
     decode_record,
+    decode_task,
     encode_record,
 )
 from agentraft_ray._core.protocol.data.values import HumanDecision, OwnerCode, Payload, TaskRecord
@@ -384,11 +385,11 @@ class RunLogs:
 
     async def tasks(self, run_ids: Sequence[str]) -> dict[str, TaskRecord]:
         """Return the tasks of the runs that have a log, by run id. May raise LogCorrupted."""
-        records = {
-            run_id: decode_record(self.cipher.decrypt(run_id, 0, stored))
+        tasks = {
+            run_id: decode_task(self.cipher.decrypt(run_id, 0, stored))
             for run_id, [stored] in (await self.store.read_first(run_ids, 1)).items()
         }
-        return {run_id: it.task for run_id, it in records.items() if isinstance(it, RunAdmitted)}
+        return {run_id: task for run_id, task in tasks.items() if task is not None}
 
     async def ancestors(self, parent: str) -> list[RunAdmitted]:
         """Return the first records of `parent` and its ancestors, until a log is missing."""

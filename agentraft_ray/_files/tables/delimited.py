@@ -36,12 +36,13 @@ _SPACE = r"[^\S\t\r\n]"
 _AT_START = rf"(?='*[\t\r\n]|(?:'|{_SPACE})*{_SIGN})"
 # A spreadsheet that expects another separator ignores our quotes, and starts new cells in a text.
 _INSIDE = rf"""(?=(?:['"]|{_SPACE})*{_SIGN})"""
-_FORMULA = re.compile(rf"^{_AT_START}|(?<=[;\t\r\n]){_INSIDE}")
-_ESCAPE = re.compile(rf"^'{_AT_START}|(?<=[;\t\r\n])'{_INSIDE}")
+_BREAKS = ";\t\r\n"
+_FIRST_FORMULA = re.compile(_AT_START)
+_LATER_FORMULA = re.compile(rf"[{_BREAKS}]{_INSIDE}")
+_ESCAPE = re.compile(rf"^'{_AT_START}|(?<=[{_BREAKS}])'{_INSIDE}")
 # Without one of these characters, a line of a list can call no function, program or other file.
 _BULLET = re.compile(r"(?<=[\r\n]) *[-+][^(|!\uff08\uff5c\uff01\r\n]*(?:[\r\n]|\Z)")
 _NEGATIVE_NUMBER = re.compile(r"-[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?")
-_NEEDS_QUOTES = re.compile(r'^ |[,;\t"\r\n]')
 _QUOTED = re.compile(r'"[^"]*(?:"|\Z)')
 _SEPARATORS = "\t;,"  # In a tie, a comma is the most likely to be part of a name.
 _NO_SEPARATOR = "\uffff"  # No text has this code point.
@@ -61,10 +62,21 @@ def escape_cell(text: str, later_cells: Iterable[str] = ()) -> str:
     >>> escape_cell("=1+1"), escape_cell("a;=1+1"), escape_cell("a=1")
     ("'=1+1", "a;'=1+1", 'a=1')
     """
-    if not _FORMULA.search(text):
-        return text
+    start = "'" if _FIRST_FORMULA.match(text) else ""
+    if not (_contains_any(text, _BREAKS) and _LATER_FORMULA.search(text)):
+        return start + text
     line = "".join([text, *later_cells])
-    return _FORMULA.sub(lambda found: "" if _BULLET.match(line, found.start()) else "'", text)
+    return start + _LATER_FORMULA.sub(
+        lambda found: found[0] + ("" if _BULLET.match(line, found.end()) else "'"), text
+    )
+
+
+def _contains_any(text: str, characters: str) -> bool:
+    # A regular expression is much slower for a long text, and `any` for a short one.
+    for character in characters:  # noqa: SIM110
+        if character in text:
+            return True
+    return False
 
 
 def unescape_cell(text: str) -> str:
@@ -81,7 +93,9 @@ def csv_line(values: Iterable[object], *, escapes: bool = True) -> str:
         # With another separator, a leading number merges with the next cell into a formula.
         if escapes and not (cells and _NEGATIVE_NUMBER.fullmatch(text)):
             cell = escape_cell(text, itertools.islice(texts, number, None))
-        cells.append('"' + cell.replace('"', '""') + '"' if _NEEDS_QUOTES.search(cell) else cell)
+        if cell.startswith(" ") or _contains_any(cell, ',"' + _BREAKS):
+            cell = '"' + cell.replace('"', '""') + '"'
+        cells.append(cell)
     return ",".join(cells) + "\r\n"
 
 

@@ -61,6 +61,7 @@ _Fitted = tuple[Any, Any, Sequence[str], Record]
 
 _OUTPUT = ""  # The field name that stands for the whole output.
 _OTHER = "\0"  # The name for outputs without fields, if other outputs have fields.
+_PLAIN_SCALARS = frozenset({bool, int, float, str})
 _EFFECT = dict.fromkeys(("name", "step", "status", "arguments", "result"), "text")
 _BOOKKEEPING = {
     "id": "text",
@@ -136,7 +137,7 @@ def scalar_kind(value: object) -> str:
     """Return the type name of a boolean, number, text or file, and "" for any other value."""
     if isinstance(value, File):
         return "file"
-    return SCALARS[type(value)] if type(value) in (bool, int, float, str) else ""
+    return SCALARS[type(value)] if type(value) in _PLAIN_SCALARS else ""
 
 
 def with_locations(value: Any, depth: int = 0) -> Any:
@@ -144,6 +145,8 @@ def with_locations(value: Any, depth: int = 0) -> Any:
 
     A folder becomes the path at which it was captured.
     """
+    if type(value) in _PLAIN_SCALARS:
+        return value
     if isinstance(value, Folder):
         return printable(str(original_path(value)))
     if isinstance(value, File):

@@ -15,13 +15,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import IO, TYPE_CHECKING, Any, Self
 
+from msgspec import json
+
 from agentraft_ray._files.locations import Location, open_location
 from agentraft_ray._files.object_stores import remote_url
 from agentraft_ray._files.tables.delimited import csv_line, mark_as_utf8
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.ray_jobs import require_permanent
 from agentraft_ray._values.instances import json_value
-from agentraft_ray.batch._columns.column_types import json_text
 from agentraft_ray.batch._columns.schema import Record, concat_tables
 from agentraft_ray.batch._exporting.result_table import ResultTable
 from agentraft_ray.batch._reading.input_files import matches_glob
@@ -134,6 +135,11 @@ def _records(columns: Mapping[str, list[Any]]) -> Iterator[Record]:
     return (dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True))
 
 
+def _json_line(record: Record) -> str:
+    # The module `json` writes the same spacing, but is several times as slow.
+    return json.format(json.encode(record), indent=0).decode() + "\n"
+
+
 class Exporter:
     """A writer of one file or of numbered Parquet files, which replace an earlier export."""
 
@@ -179,7 +185,7 @@ class Exporter:
             self._workbook.write(_records(chunk))
         elif self._suffix == ".jsonl":
             columns = {name: json_value(column) for name, column in chunk.items()}
-            file.writelines(json_text(row) + "\n" for row in _records(columns))
+            file.writelines(map(_json_line, _records(columns)))
         else:
             flat = [*map(chunk.get, self._results.inputs), *self._results.form.flatten(chunk)]
             for row in zip(*json_value(flat), strict=True):

@@ -180,14 +180,16 @@ async def read_row_tasks(
     Rows without a log are omitted.
     """
     rows = {result_run(table, entry): entry for entry in entries if entry.has_run}
-    tasks = [(rows[run_id], task) for run_id, task in (await logs.tasks([*rows])).items()]
+    tasks = await logs.tasks([*rows])
     # A later run may have received a renamed file.
-    moved = [table.run_id(entry) for entry, task in tasks if task.locations != entry.locations]
-    later = await logs.tasks(moved)
-    found = {}
-    for entry, task in tasks:
-        latest = later.get(table.run_id(entry))
-        found[entry.position] = entry.relocate_files(
-            latest if latest and latest.identity == task.identity else task
-        )
-    return found
+    moved = {
+        table.run_id(rows[run_id]): run_id
+        for run_id, task in tasks.items()
+        if task.locations != rows[run_id].locations
+    }
+    for later_id, later in (await logs.tasks([*moved]) if moved else {}).items():
+        if later.identity == tasks[moved[later_id]].identity:
+            tasks[moved[later_id]] = later
+    return {
+        rows[run_id].position: rows[run_id].relocate_files(task) for run_id, task in tasks.items()
+    }

@@ -48,17 +48,21 @@ _RANKS, _LABELS = -1, -2
 _MISFITS = (ValueError, TypeError, OverflowError, NotImplementedError)  # Arrow subclasses these.
 
 
+# The number of rows and the encoded columns. A column is copied only if it is decoded.
+type _Block = tuple[int, dict[str | int, memoryview]]
+_decode_block = msgpack.Decoder(_Block).decode
+
+
 def _take(column: Sequence[Any], indices: Iterable[int]) -> list[Any]:
     return [column[at] for at in indices]
 
 
-def _join_blocks(blocks: Iterable[tuple[int, dict[str | int, bytes]]], key: str | int) -> list[Any]:
+def _join_blocks(blocks: Iterable[_Block], key: str | int) -> list[Any]:
     """Return one column of some blocks. A block has only the input columns of its own rows."""
-    return [
-        cell
-        for size, parts in blocks
-        for cell in (decode_output(parts[key]) if key in parts else [None] * size)
-    ]
+    column: list[Any] = []
+    for size, parts in blocks:
+        column += decode_output(bytes(parts[key])) if key in parts else [None] * size
+    return column
 
 
 class ResultTable:
@@ -96,6 +100,8 @@ class ResultTable:
         self._db = sqlite3.connect("", check_same_thread=False)
         # A thread may still be reading after a cancellation, and closing SQLite then crashes.
         weakref.finalize(self, self._db.close).atexit = False
+        # Each page costs a system call. Still larger pages would slow the blocks of single rows.
+        self._db.execute("PRAGMA page_size = 16384")
         self._db.executescript(
             "CREATE TABLE blocks (chunk INTEGER, data BLOB); CREATE INDEX chunks ON blocks (chunk);"
         )
@@ -137,7 +143,7 @@ class ResultTable:
         decrypt = partial(self._cipher.decrypt_blob, "spool", b"")
         cursor = self._db.execute("SELECT chunk, data FROM blocks ORDER BY chunk, rowid")
         for _, stored in itertools.groupby(cursor, lambda row: row[0]):
-            blocks = [msgpack.decode(decrypt(data)) for _, data in stored]
+            blocks = [_decode_block(decrypt(data)) for _, data in stored]
             ranks, *columns = (_join_blocks(blocks, key) for key in (_RANKS, *keys))
             order = sorted(range(len(ranks)), key=ranks.__getitem__)
             yield [_take(column, order) for column in columns]

@@ -29,6 +29,7 @@ from agentraft_ray._core.protocol.data.records import (
     RunFinished,
     RunParked,
     StepCommitted,
+    decode_task,
 )
 from agentraft_ray._core.protocol.data.waits import Wait
 from agentraft_ray._core.protocol.folding.apply import apply_record
@@ -102,6 +103,16 @@ def test_records_survive_encoding_round_trip() -> None:
     for _, log in simulated_logs():
         for stored in log:
             assert encode_record(decode_record(stored)) == stored
+
+
+def test_task_is_decoded_without_the_rest_of_its_record() -> None:
+    for _, (first, *others) in simulated_logs():
+        admitted = decode_record(first)
+        assert isinstance(admitted, RunAdmitted)
+        assert decode_task(first) == admitted.task
+        assert not any(map(decode_task, others))
+        with pytest.raises(LogCorrupted):
+            decode_task(first[:-1])
 
 
 @given(st.data())

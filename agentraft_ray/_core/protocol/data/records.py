@@ -80,6 +80,7 @@ __all__ = [
     "StepCommitted",
     "certificate_with_remarks",
     "decode_record",
+    "decode_task",
     "encode_record",
 ]
 
@@ -784,6 +785,16 @@ Record = (
 _decoder: msgspec.msgpack.Decoder[Record] = msgspec.msgpack.Decoder(Record)
 
 
+class _AdmittedTask(_Record, frozen=True, tag=RunAdmitted.__struct_config__.tag):
+    """The first fields of `RunAdmitted`. The plan that follows costs most of its decoding."""
+
+    run: str
+    task: TaskRecord
+
+
+_task_decoder = msgspec.msgpack.Decoder(_AdmittedTask)
+
+
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -792,6 +803,15 @@ def encode_record(record: Record) -> bytes:
     if type(record) is RunAdmitted and record.task.inputs_blob:
         record = replace(record, task=replace(record.task, inputs=NO_INPUTS, visit=b""))
     return _encode(record)
+
+
+def decode_task(data: bytes) -> TaskRecord | None:
+    """Decode only the task of a `RunAdmitted`, or return None for another record."""
+    try:
+        return _task_decoder.decode(data).task
+    except msgspec.MsgspecError, ValueError:
+        decode_record(data)  # This raises `LogCorrupted` for damaged bytes.
+        return None
 
 
 def decode_record(data: bytes) -> Record:
