@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline
-from agentraft_ray._core.engine.connection import NO_OWNER, SUSPEND_S, Submitted
+from agentraft_ray._core.engine.connection import NO_OWNER, SUSPEND_S, RunPartition, Submitted
 from agentraft_ray._core.engine.manager import repeat_scan
 from agentraft_ray._core.engine.observers import EventHook, EventSink
 from agentraft_ray._core.engine.window import OnWaiting, RunWait
@@ -27,6 +27,7 @@ from agentraft_ray._util.signals import exit_on_stop_signals
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.client._client import Client
 from agentraft_ray.cluster._client import ClusterClient, Subscriber
+from agentraft_ray.cluster._drivers import DriverClient
 from agentraft_ray.coordinator._coordinator import Coordinator, background_result
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.events import Event
@@ -331,6 +332,15 @@ class ClusterConnection:
         return DatasetStage(name, settings, bookkeeping, known, allow).apply(
             dataset, self._join, actors, max_concurrency
         )
+
+    @property
+    def coordinators(self) -> int:
+        """The number of coordinator actors."""
+        return self.cluster.coordinators
+
+    def start_driver(self, prepare: Callable[[Any], RunPartition]) -> DriverClient:
+        """Start a driver of a batch in a new actor."""
+        return DriverClient(self._join, prepare)
 
     async def seal_page(self, batch: str, number: int) -> bool:
         """Have a coordinator seal a page of a batch, so that its driver does not slow down."""

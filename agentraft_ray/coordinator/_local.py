@@ -478,6 +478,8 @@ class LocalConnection:
 
     map_dataset = None
     seal_page = None
+    start_driver = None
+    coordinators = 1
 
     def __init__(
         self,

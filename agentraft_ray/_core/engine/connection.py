@@ -42,6 +42,23 @@ class MapDataset(Protocol):
         """Return a lazy Ray Dataset with the result of running the pipeline on each row."""
 
 
+type RunPartition = Callable[[bytes, Callable[[], object]], Coroutine[Any, Any, dict[str, int]]]
+"""A function like `RemoteDriver.run`, in the driver's own process."""
+
+
+class RemoteDriver(Protocol):
+    """A driver of a batch in another process."""
+
+    async def run(self, rows: bytes, on_started: Callable[[], object]) -> dict[str, int]:
+        """Run encoded rows, and return the positions of those that wait for a human, by run id.
+
+        `on_started` is called once no row waits for a slot any longer.
+        """
+
+    async def stop(self) -> None:
+        """Suspend the running rows, and end the process."""
+
+
 class Submitted(NamedTuple):
     """A submitted run: whether it was newly created, and a function that awaits its result."""
 
@@ -61,6 +78,17 @@ class ManagerConnection(Protocol):
     @property
     def seal_page(self) -> Callable[[str, int], Awaitable[bool]] | None:
         """The function that seals a page of a batch on the cluster, or None without a cluster."""
+
+    @property
+    def coordinators(self) -> int:
+        """The number of processes that own runs."""
+
+    @property
+    def start_driver(self) -> Callable[[Callable[[Any], RunPartition]], RemoteDriver] | None:
+        """The function that starts a driver on the cluster, or None without a cluster.
+
+        Its picklable argument is called in the driver's process, with a coordinator.
+        """
 
     async def start(
         self,

@@ -33,6 +33,7 @@ from agentraft_ray.batch._rows.coordinator_port import CoordinatorPort
 from agentraft_ray.batch._rows.limits import unpause
 from agentraft_ray.batch._rows.new_checks import NewChecks
 from agentraft_ray.batch._rows.outcomes import FINISHED, find_decided_rows, refresh_rows
+from agentraft_ray.batch._rows.row_task import RowTask
 from agentraft_ray.batch._rows.selection import RowFilter
 from agentraft_ray.batch._rows.unread import restore_unread
 from agentraft_ray.batch._rows.versions import PipelineVersion
@@ -164,7 +165,7 @@ class CommandExecutor:
                 for row in await find_decided_rows(context.client, table)
                 if await may_continue(context.client.logs, coordinator.compiled, table.run_id(row))
             ]
-            await BatchDriver(coordinator, table, head, version).continue_rows(rows)
+            await BatchDriver(coordinator, table, head, version).run_rows([*map(RowTask, rows)])
 
     @contextlib.asynccontextmanager
     async def _open_planner(

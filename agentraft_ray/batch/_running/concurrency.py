@@ -105,6 +105,7 @@ class AdaptiveConcurrency:
 
     def __init__(self, max_concurrency: int | None) -> None:
         self.limit = max_concurrency or INITIAL_CONCURRENCY
+        self.parts = 1  # The number of drivers that have an equal share of the batch's limits.
         self._is_explicit = max_concurrency is not None
         self._ceiling = max_concurrency or _MAX_CONCURRENCY
         self._ceiling_cause: Bottleneck = "max_concurrency"
@@ -125,10 +126,21 @@ class AdaptiveConcurrency:
         is_capped = self._cause in ("ramp_up", "latency") and self.limit == self._ceiling
         return self._ceiling_cause if is_capped else self._cause
 
+    @property
+    def _initial_limit(self) -> int:
+        return INITIAL_CONCURRENCY // self.parts
+
+    def split(self, parts: int) -> AdaptiveConcurrency:
+        """Return the rule for each of several drivers that take over the present limit."""
+        part = AdaptiveConcurrency(self._ceiling // parts if self._is_explicit else None)
+        part.parts = parts
+        part._begin(self.limit // parts)
+        return part
+
     def note_effect(self) -> None:
         """Make the initial limit the ceiling, unless the user has chosen a ceiling."""
         if not self._is_explicit and self._ceiling_cause != "effects":
-            self._ceiling = INITIAL_CONCURRENCY
+            self._ceiling = self._initial_limit
             self._ceiling_cause = "effects"
             self._cause = "ramp_up"
             self._previous = None
@@ -267,7 +279,7 @@ class AdaptiveConcurrency:
             self._cut_rounds = []
             if self._tolerated <= _MAX_TOLERATED_FOR_GROWTH:
                 return rounds[0].limit
-            return min(rounds[0].limit, max(self.limit, INITIAL_CONCURRENCY))
+            return min(rounds[0].limit, max(self.limit, self._initial_limit))
         if len(rounds) == 1:
             return self.limit
         # A row that waits to retry is silent, so only rows without any refusal count as served.
@@ -275,7 +287,7 @@ class AdaptiveConcurrency:
         return max(lowest, self.limit - len(self._ever_refused))
 
     def _grow(self) -> int:
-        if self._tolerated > _MAX_TOLERATED_FOR_GROWTH and self.limit >= INITIAL_CONCURRENCY:
+        if self._tolerated > _MAX_TOLERATED_FOR_GROWTH and self.limit >= self._initial_limit:
             return self.limit
         self._cut_rounds = []
         growth = self._growth
@@ -287,7 +299,7 @@ class AdaptiveConcurrency:
 
     def _shrink(self, level: _Level) -> int:
         # Below the initial limit, only calls near their timeouts are a reason to shrink.
-        lowest = 1 if level.is_slow else min(self.limit, INITIAL_CONCURRENCY)
+        lowest = 1 if level.is_slow else min(self.limit, self._initial_limit)
         self._is_rising = self.limit == lowest
         if self._is_rising:
             return self._grow()

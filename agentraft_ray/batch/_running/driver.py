@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import itertools
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -22,6 +22,7 @@ from agentraft_ray._batch_table.entry import Entry, Redo
 from agentraft_ray._batch_table.head import Head
 from agentraft_ray._batch_table.statuses import Bottleneck
 from agentraft_ray._batch_table.table import CHUNK_ROWS, BatchTable, Transaction, key_of
+from agentraft_ray._core.engine.connection import RunPartition
 from agentraft_ray._core.engine.window import RunWait, find_undecided_runs
 from agentraft_ray._core.log.commands import push, wake_command
 from agentraft_ray._core.log.notices import Notice
@@ -63,6 +64,12 @@ from agentraft_ray.batch._rows.stage_watch import check_stages_at_end
 from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.batch._running.concurrency import AdaptiveConcurrency
 from agentraft_ray.batch._running.outages import OutageWatch
+from agentraft_ray.batch._running.partitions import (
+    DRIVERS,
+    Partitions,
+    decode_partition,
+    is_worth_splitting,
+)
 from agentraft_ray.batch._running.slots import RowSlots
 from agentraft_ray.checkpoint._pages import PAGE_ROWS
 from agentraft_ray.checkpoint._run_store import RunMeta
@@ -77,6 +84,7 @@ from agentraft_ray.errors import (
     StoreFull,
     StoreUnavailable,
 )
+from agentraft_ray.telemetry._tracing import current_trace
 
 __all__ = ["BatchDriver", "rows_per_block"]
 
@@ -174,6 +182,8 @@ class BatchDriver:
         self._executing: dict[str, _Work] = {}
         self._released: dict[str, int] = {}
         self._decided: asyncio.Queue[int] = asyncio.Queue()
+        self._partitions: Partitions | None = None
+        self._ended_rows = 0
 
     async def run(self, chunks: _Chunks, *, input_id: str = "") -> None:
         """Continue the unfinished rows, run the given rows, and wait for other drivers.
@@ -186,14 +196,24 @@ class BatchDriver:
         sealer.note_pages(range(0, self._head.size, PAGE_ROWS))
         await self._supervise(self._run(chunks, input_id))
 
-    async def continue_rows(self, entries: Sequence[Entry]) -> None:
-        """Continue exactly the given rows, which have runs."""
+    async def run_rows(
+        self,
+        rows: Sequence[RowTask],
+        slots: RowSlots | None = None,
+        on_started: Callable[[], object] = lambda: None,
+    ) -> dict[str, int]:
+        """Run exactly the given rows, which the batch already has. See `RemoteDriver.run`."""
 
         async def run() -> None:
-            await self._start(list(map(RowTask, entries)))
+            await self._start(rows)
+            on_started()
             await self._drain()
+            await self._table.sealer.seal(only_complete=True)
 
+        self._slots = slots or self._slots
+        self._concurrency = self._slots.rule
         await self._supervise(run())
+        return self._released
 
     async def process(
         self, chunks: _Chunks, slots: RowSlots, on_started: Callable[[], Awaitable[None]]
@@ -240,7 +260,7 @@ class BatchDriver:
         elif self._head.pause is None:
             try:
                 async for block in blocks:
-                    if not await self._start(block):
+                    if not await self._start_new(block):
                         break
             except InvalidConfig:
                 await self._drain()  # The input is at fault, and the running rows are paid for.
@@ -286,6 +306,8 @@ class BatchDriver:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+            if self._partitions is not None:
+                await self._partitions.close()
             await self._table.flush()
 
     def _on_notice(self, run_id: str, notice: Notice) -> None:
@@ -442,6 +464,34 @@ class BatchDriver:
 
     # --- starting rows ---
 
+    async def _start_new(self, block: Sequence[RowTask]) -> bool:
+        """Like `_start`, but hand the rows to other drivers once that is worthwhile."""
+        partitions = self._partitions = self._partitions or self._split()
+        if partitions is None or not block or self._head.pause is not None:
+            return await self._start(block)
+        driver = await partitions.next_driver()
+
+        async def follow() -> None:
+            self._released.update(await partitions.run(driver, block))
+
+        self._keep(follow())
+        return True
+
+    def _split(self) -> Partitions | None:
+        connection = self._coordinator.connection
+        slots = self._concurrency.limit
+        # The hook and the caller's span exist only in this process.
+        is_observed = self._coordinator.on_event is not None or current_trace()
+        if connection.start_driver is None or is_observed:
+            return None
+        if not is_worth_splitting(connection.coordinators, self._ended_rows, slots):
+            return None
+        rule = self._concurrency.split(DRIVERS)
+        prepare = partial(_prepare_remote_driver, self._table.name, self._version, rule)
+        return Partitions(
+            partial(connection.start_driver, prepare), lambda: 1 - len(self._rows) / slots
+        )
+
     async def _start(self, block: Sequence[RowTask], slots: RowSlots | None = None) -> bool:
         """Follow each row as soon as it has a slot. Return False if a pause has left out rows."""
         slots = slots or self._slots
@@ -463,15 +513,22 @@ class BatchDriver:
         return is_complete
 
     def _spawn(self, work: _Work) -> asyncio.Task[None]:
+        self._rows[work.entry.position] = work
+        return self._keep(self._follow(work), work.release_slot)
+
+    def _keep(
+        self, following: Coroutine[Any, Any, None], on_end: Callable[[], None] = lambda: None
+    ) -> asyncio.Task[None]:
+        """Start a task that `_drain` waits for, and whose error ends the pass."""
+
         def on_done(task: asyncio.Task[None]) -> None:
-            work.release_slot()
+            on_end()
             error = StoreUnavailable(_CLOSED) if task.cancelled() else task.exception()
             if error is not None and not self._error.done():
                 self._error.set_result(error)
             self._tasks.remove(task)
 
-        self._rows[work.entry.position] = work
-        self._tasks.add(task := asyncio.create_task(self._follow(work)))
+        self._tasks.add(task := asyncio.create_task(following))
         task.add_done_callback(on_done)
         return task
 
@@ -543,7 +600,7 @@ class BatchDriver:
             verdict = start_row_or_pause(head, entry, self._version.id)
             if verdict == "wait":
                 is_canary = 0 < head.settings.canary <= (head.canary_started or 0)
-                head.pace = (rule.limit, "canary" if is_canary else "budget", "")
+                head.pace = (rule.limit * rule.parts, "canary" if is_canary else "budget", "")
                 break
             code = entry.code or self._version.code
             answers[position] = (
@@ -706,6 +763,7 @@ class BatchDriver:
         result = running.result()
         if result.status in FINISHED:  # The next start then shares a write with this result.
             work.release_slot()
+            self._ended_rows += 1
             await self._record(work, RunOutcome(result))
             return
         if result.status == "waiting" and not result.is_parked:
@@ -822,7 +880,7 @@ class BatchDriver:
         bottleneck = "resources" if self._shortage else rule.bottleneck
         if self._outage and bottleneck not in ("resources", "overload"):
             bottleneck = "outage"
-        return (rule.limit, bottleneck, self._shortage or self._outage)
+        return (rule.limit * rule.parts, bottleneck, self._shortage or self._outage)
 
     def _note_pace(self, head: Head) -> None:
         head.pace = self._pace()
@@ -886,6 +944,22 @@ class BatchDriver:
                 "the cause or set a higher failure_threshold, and run the batch again."
             )
             self._head = await self._table.change_head(lambda head: pause(head, "blocked", reason))
+
+
+def _prepare_remote_driver(
+    name: str, version: PipelineVersion, rule: AdaptiveConcurrency, coordinator: CoordinatorPort
+) -> RunPartition:
+    """Return the function that runs the partitions of a batch in a `RemoteDriver`."""
+    table = BatchTable(coordinator.client.logs, name)
+    table.sealer.seal_page = coordinator.connection.seal_page or table.sealer.seal_page
+    slots = RowSlots(rule)
+
+    async def run(rows: bytes, on_started: Callable[[], object]) -> dict[str, int]:
+        with coordinator.client.store.without_deadline():
+            driver = BatchDriver(coordinator, table, await table.head(_TICK_S), version)
+            return await driver.run_rows(decode_partition(rows), slots, on_started)
+
+    return run
 
 
 async def _register(

@@ -22,6 +22,7 @@ from agentraft_ray import wrap
 from agentraft_ray._util.open_files import raise_open_file_limit
 from agentraft_ray.checkpoint import RedisCheckpointStore
 from agentraft_ray.checkpoint.embedded import find_server
+from agentraft_ray.checkpoint.redis._connections import pack
 from agentraft_ray.checkpoint.redis._scripts import Keys
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
@@ -135,7 +136,7 @@ def _encode(requests: Sequence[Request], lane: int) -> Iterator[tuple[bytes, int
     """Yield each request with the keys of a lane, and its number of commands."""
     old, new = _PREFIX.format(0).encode(), _PREFIX.format(lane).encode()
     for commands in requests:
-        data = b"".join(hiredis.pack_command(tuple(words)) for words in commands)
+        data = b"".join(pack(*words) for words in commands)
         yield data.replace(old, new), len(commands)
 
 

@@ -71,7 +71,7 @@ def limits_in_code() -> dict[str, Any]:
         "the characters of the answers": "_cli.held_rows.MAX_HELD_CHARS",
         "the files in the input": "batch._reading.input_files.MAX_INPUT_FILES",
         "the rows in progress at first": "batch._running.concurrency.INITIAL_CONCURRENCY",
-        "the rows in progress |": "batch._running.concurrency._MAX_CONCURRENCY",
+        "the rows in progress for each": "batch._running.concurrency._MAX_CONCURRENCY",
         "the rows of an exported": "batch._exporting.workbook._MAX_ROWS",
         "its columns": "batch._exporting.workbook._MAX_COLUMNS",
         "the characters in its cell": "batch._exporting.workbook._MAX_CELL_CHARS",
