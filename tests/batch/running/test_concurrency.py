@@ -199,3 +199,14 @@ def test_effect_restores_the_initial_limit(ceiling: int | None, limit: int, caus
     rule.note_effect()
     job = Job(rows=2_000, rule=rule)
     assert (set(job.limits), job.bottleneck) == ({limit}, cause)
+
+
+def test_drivers_share_the_users_ceiling() -> None:
+    part = AdaptiveConcurrency(403).split(4)
+    assert max(Job(rows=2_000, rule=part).limits) == 100
+
+
+def test_drivers_share_the_ceiling_for_effects() -> None:
+    part = AdaptiveConcurrency(None).split(4)
+    part.note_effect()
+    assert max(Job(rows=2_000, rule=part).limits) == 25
