@@ -32,10 +32,10 @@ from agentraft_ray._util.secret_variables import is_secret_variable
 from agentraft_ray._values.annotations import classes_within, is_typed_dict
 from agentraft_ray.agents._adapter import step_function
 from agentraft_ray.agents._agent_run import running_agent
-from agentraft_ray.agents._langgraph.graphs import (
+from agentraft_ray.agents._langgraph.graphs import invoke_graph
+from agentraft_ray.agents._langgraph.inspection import (
     PREBUILT_AGENT,
     graphs_within,
-    invoke_graph,
     list_referenced_tools,
     tools_of,
     unsupported_feature,

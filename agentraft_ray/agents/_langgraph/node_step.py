@@ -32,12 +32,9 @@ from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.agents._adapter import step_function
 from agentraft_ray.agents._agent_run import running_agent
 from agentraft_ray.agents._edits import Editor
-from agentraft_ray.agents._langgraph.graphs import (
-    UnrecordedNode,
-    graphs_within,
-    has_own_fields,
-    invoke_graph,
-)
+from agentraft_ray.agents._langgraph.graphs import invoke_graph
+from agentraft_ray.agents._langgraph.inspection import graphs_within
+from agentraft_ray.agents._langgraph.journaled_node import UnrecordedNode, has_own_fields
 from agentraft_ray.agents._langgraph.node_input import NodeInput
 from agentraft_ray.agents._langgraph.node_outcomes import NodeFailure, record_failure, record_writes
 from agentraft_ray.agents._langgraph.run import GraphRun

@@ -12,7 +12,7 @@ from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
 from agentraft_ray import keys
-from agentraft_ray.agents._langgraph.graphs import MIDDLEWARE_NODES, graphs_within, tools_of
+from agentraft_ray.agents._langgraph.inspection import MIDDLEWARE_NODES, graphs_within, tools_of
 from agentraft_ray.agents._langgraph.node_step import Configure, build_node_function
 from agentraft_ray.agents._langgraph.state_types import read_entered_update
 from agentraft_ray.agents._langgraph.updates import CHANGES, is_root_state
