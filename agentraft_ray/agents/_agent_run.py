@@ -140,6 +140,11 @@ class AgentToolCall:
     mcp: McpTool | None = None
 
     @property
+    def identity(self) -> tuple[bytes, ...]:
+        """The identity of the call's scope."""
+        return b"tool", self.name.encode(), digest_of(self.arguments)
+
+    @property
     def normalized(self) -> dict[str, Any]:
         """The arguments by name, in the form that equal calls share, with their defaults."""
         return {**self.defaults, **by_name(normalize_arguments(self.arguments, self.schema))}
@@ -511,8 +516,8 @@ class AgentRun:
         # A tool that only its annotation makes an effect may be the one that a guard means.
         if not (is_declared or call.is_approved or call.name in self.options.named_effects):
             await self._check_effect_names(call)
-        identity = call.name.encode(), digest_of(call.arguments)
-        scope = self.auxiliary_scope(b"tool", *identity)
+        kind, *identity = call.identity
+        scope = self.auxiliary_scope(kind, *identity)
         work = functools.partial(self._reporting, call, work)
         began = time.perf_counter()
         agent = label(self.find_agent_name())

@@ -44,7 +44,7 @@ from agentraft_ray.agents._langgraph.nodes import Checks, build_checked_nodes
 from agentraft_ray.agents._langgraph.probed_visits import ProbedVisits
 from agentraft_ray.agents._langgraph.run import GraphRun
 from agentraft_ray.agents._langgraph.tools import describe_mcp
-from agentraft_ray.agents._langgraph.values import with_ids, with_stable_ids
+from agentraft_ray.agents._langgraph.values import list_messages, with_stable_ids
 from agentraft_ray.agents._langgraph.visits import CheckedNode, Visits
 from agentraft_ray.agents._options import AgentOptions, OnOutage
 from agentraft_ray.agents._patches import langgraph as patches
@@ -176,7 +176,7 @@ def langgraph(
         config, runtime_context = await configure(run, ctx)
         request = _initial_state(await run.prepare_prompt(await maybe_await(prompt(ctx))), messages)
         initial = with_stable_ids(request, graph.channels, run.seed, lambda _: True)
-        run.message_ids.note(_list_assigned(initial, graph))
+        run.message_ids.note(list_messages(initial, graph.channels))
         initial = run.message_ids.renew(initial, run.seed)
         if nodes:
             run.visits = visits
@@ -245,18 +245,6 @@ def _initial_state(request: Any, messages: str) -> Any:
         return {messages: parts}
     is_text = len(parts) == 1 and isinstance(parts[0], str)
     return {messages: [HumanMessage(parts[0] if is_text else list(map(_content_block, parts)))]}
-
-
-def _list_assigned(initial: Any, graph: _Graph) -> list[BaseMessage]:
-    """Return the messages that have received their ids from `with_stable_ids`."""
-    messages: list[BaseMessage] = []
-
-    def collect(message: BaseMessage) -> str | None:
-        messages.append(message)
-        return None  # The result of `with_ids` is not used.
-
-    with_ids(initial, graph.channels, collect)
-    return messages
 
 
 def _content_block(part: str | File) -> dict[str, str]:

@@ -6,7 +6,6 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from langchain_core.exceptions import ContextOverflowError
-from langchain_core.messages import BaseMessage
 from langchain_core.runnables import RunnableConfig
 from langgraph.constants import START
 from langgraph.errors import GraphRecursionError
@@ -18,6 +17,7 @@ from agentraft_ray.agents._langgraph.journaled_node import JournaledNode
 from agentraft_ray.agents._langgraph.run import GraphRun
 from agentraft_ray.agents._langgraph.values import (
     fingerprint,
+    list_messages,
     with_ids,
     with_stable_ids,
 )
@@ -91,16 +91,11 @@ async def start_graph(
 
 async def _with_recorded_ids(invocation: Invocation, state: Any) -> Any:
     """Return the input of an inner graph with the message ids from its first execution."""
-    ids: list[str | None] = []
-
-    def collect(message: BaseMessage) -> str | None:
-        ids.append(message.id)
-        return ids[-1]
+    ids = [message.id for message in list_messages(state, invocation.channels)]
 
     async def first_ids() -> list[str | None]:
         return ids
 
-    with_ids(state, invocation.channels, collect)
     if not ids:
         return state
     spec = CallSpec(name="message ids", fn=first_ids, uses_files=False)

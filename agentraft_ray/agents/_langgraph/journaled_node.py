@@ -6,10 +6,9 @@ import functools
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from langchain_core.messages import AIMessage
 from langchain_core.runnables import Runnable, RunnableConfig
 from langchain_core.runnables.config import ensure_config
-from langgraph.errors import GraphBubbleUp, ParentCommand
+from langgraph.errors import ParentCommand
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
@@ -21,8 +20,15 @@ from agentraft_ray.agents._langgraph.inspection import MIDDLEWARE_NODES, PREBUIL
 from agentraft_ray.agents._langgraph.interrupts import with_interrupts
 from agentraft_ray.agents._langgraph.invocation import INVOCATION, Invocation
 from agentraft_ray.agents._langgraph.node_input import InputCopy, NodeInput, list_added
-from agentraft_ray.agents._langgraph.node_outcomes import record_changes, replay_changes
+from agentraft_ray.agents._langgraph.node_outcomes import replay_changes
 from agentraft_ray.agents._langgraph.run import GraphRun, Unrecordable, call_key
+from agentraft_ray.agents._langgraph.tool_nodes import (
+    call_with_tool_state,
+    find_tool_state,
+    list_tool_calls,
+    only_calls_tools,
+    passes_state,
+)
 from agentraft_ray.agents._langgraph.updates import (
     as_node_result,
     as_returned,
@@ -54,6 +60,7 @@ class JournaledNode(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         self.name = self._node = name
         self._inner: Runnable[Any, Any] = node.bound
         self._has_handler = bool(node.error_handler_node)
+        self._passes_state = passes_state(node.bound)
 
     def invoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:  # noqa: A002 - LangChain's name
         node = functools.partial(self._inner.invoke, **kwargs)
@@ -79,9 +86,12 @@ class JournaledNode(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         self._describe_scope(run, scope, path)
         if path[0] == _SENT_TASK:
             state = run.message_ids.renew(state, run.seed + scope.path)
-        given = invocation.hold_input(state, step, path)
-        task = _Task(invocation, place, scope, identity, state, given, config)
-        calls = _tool_calls(state) if isinstance(self._inner, ToolNode) else []
+        held = find_tool_state(state, config) if self._passes_state else state
+        given = invocation.hold_input(held, step, path)
+        has_fields = has_own_fields(config["metadata"], invocation.channels)
+        has_fields |= held is not state and not is_root_state(invocation.channels)
+        task = _Task(invocation, place, scope, identity, held, has_fields, given, config)
+        calls = list_tool_calls(state) if isinstance(self._inner, ToolNode) else []
         await invocation.confirm(
             "before", name, stops, [call_key(call["name"], call["args"]) for call in calls]
         )
@@ -92,13 +102,19 @@ class JournaledNode(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
                 output,
                 invocation.channels,
                 run.seed + scope.path,
-                lambda message: getattr(message, "tool_call_id", "") in answered,
+                lambda message: (
+                    getattr(message, "tool_call_id", "") in answered
+                    and message.id not in run.message_ids
+                ),
             )
 
         async def run_here() -> Any:
             if visits and place is not None and isinstance(self._inner, Pregel):
                 visits.graphs[scope] = place
-            return with_message_ids(await self._run(task, node))
+            call = node if held is state else functools.partial(call_with_tool_state, node, state)
+            output = await self._run(task, call)
+            run.message_ids.note(given.changes)  # A tool may add its reply in place too.
+            return with_message_ids(output)
 
         is_retried = False
         try:
@@ -106,9 +122,7 @@ class JournaledNode(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
                 draft = None
                 if checked.acts or visits.has_started_here(scope.path):
                     draft = await _run_draft(task, visits, run_here, with_message_ids)
-                visit = invocation.scope.child(b"visit", *identity)
-                output = with_message_ids(await visits.verify(place, visit, given, config, draft))
-                scope.is_generated |= visit.is_generated
+                output = with_message_ids(await _verify(task, visits, state, draft))
             else:
                 output = await run_here()
         except Exception:
@@ -117,7 +131,7 @@ class JournaledNode(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
                 raise
             is_retried = True
         finally:
-            _apply_changes(task, name)
+            _apply_changes(task, name, is_tool=self._passes_state)
         if is_retried:
             return await self._execute(node, state, config)
         _identify_added_messages(invocation, output)
@@ -139,19 +153,20 @@ class JournaledNode(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
 
     async def _run(self, task: _Task, node: Callable[..., Any]) -> Any:
         """Run or replay the node in the graph's own step, and set `task.given.changes`."""
-        invocation, place, scope, _, state, given, config = task
+        invocation, place, scope, _, state, has_fields, given, config = task
         run = invocation.run
         name = self._node
         inner = self._inner
         if name.endswith(MIDDLEWARE_NODES):
             run.mark_auxiliary(scope)
-        has_fields = has_own_fields(config["metadata"], invocation.channels)
         private: InputCopy | None = None  # A replayed node needs no copy.
 
         def start(config: RunnableConfig) -> Any:
             nonlocal private
             # After an interrupt, the node starts again from its original input.
             private = given.copy() if needs_copy else None
+            if self._passes_state:
+                run.tool_starts[scope] = len(run.change_log)
             return maybe_await(node(state if private is None else private.state, config))
 
         async def call() -> Any:
@@ -163,6 +178,8 @@ class JournaledNode(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
                 if private is not None:
                     # An error handler and a retry policy receive the same input object.
                     given.changes = private.list_changes(has_own_fields=has_fields and has_returned)
+            if self._passes_state and has_fields:
+                given.changes = given.list_unreturned(output, invocation.graph)
             return output
 
         async def work() -> Any:
@@ -179,31 +196,30 @@ class JournaledNode(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         has_session = any(map(run.has_session, tools))
         is_stateful |= has_session and not run.journal.execution.has_result(scope.path)
         # The output of a subgraph or tool node follows from the recorded calls inside it.
-        is_derived = isinstance(inner, Pregel | UnrecordedNode) or _only_calls_tools(inner)
-        needs_copy = not is_stateful and (not is_derived or (bool(tools) and has_fields))
+        is_derived = isinstance(inner, Pregel | UnrecordedNode) or only_calls_tools(inner)
+        needs_copy = not is_stateful and (not is_derived or self._passes_state)
         if not (is_stateful or is_derived):
             return await _record(task, name, work, has_tools=bool(tools))
         if isinstance(inner, Pregel):
             run.graph_scopes.add(scope)
         with assigned(current_scope, scope):
-            output = await work()
-        for change in given.list_unreturned(output, invocation.graph):  # A replay skips the tool.
-            run.reject(
-                f"The tools of node {name!r} must return their updates, but they changed "
-                f"state[{change['path'][0]!r}] in place. Return a Command with the new value."
-            )
-        given.changes = []
-        return output
+            return await work()
 
 
 class _Task(NamedTuple):
-    """One execution of a node. `state` is the object that LangGraph has passed to it."""
+    """One execution of a node.
+
+    Attributes:
+        state: The object that LangGraph has passed to the node, or passes to its tools.
+        has_fields: Whether LangGraph has built that object from the fields of the graph's state.
+    """
 
     invocation: Invocation
     place: NodePlace | None
     scope: Scope
     identity: tuple[bytes, ...]
     state: Any
+    has_fields: bool
     given: NodeInput
     config: RunnableConfig
 
@@ -236,15 +252,29 @@ async def _run_draft(
         result = with_message_ids(as_returned(raised, task.config))
     given = task.given
     changes = given.changes
-    if has_own_fields(task.config["metadata"], task.invocation.channels):
+    if task.has_fields:
         changes = given.list_unreturned(result, task.invocation.graph)
     given.changes = []
     return DraftResult(result, changes, files)
 
 
+async def _verify(task: _Task, visits: Visits, state: Any, draft: DraftResult | None) -> Any:
+    """Return the result of a checked node whose input is `state`, and set its changes."""
+    assert task.place is not None
+    visit = task.invocation.scope.child(b"visit", *task.identity)
+    # A check receives the node's input, even if its tools have received the graph's state.
+    shown = task.given if state is task.state else NodeInput(state, [])
+    try:
+        output = await visits.verify(task.place, visit, shown, task.config, draft)
+    finally:
+        task.given.changes = shown.changes
+    task.scope.is_generated |= visit.is_generated
+    return output
+
+
 async def _record(task: _Task, name: str, work: Callable[[], Any], *, has_tools: bool) -> Any:
     """Return the output of a node, from the journal or from `work`."""
-    invocation, _, scope, identity, _, given, config = task
+    invocation, _, scope, identity, _, _, given, config = task
     run = invocation.run
     namespace = config["configurable"]["checkpoint_ns"]
     before_error = invocation.scope.child(b"changes", *identity)
@@ -261,7 +291,7 @@ async def _record(task: _Task, name: str, work: Callable[[], Any], *, has_tools:
             if output.graph == namespace:
                 output = dataclasses.replace(output, graph=None)
         except Exception as error:
-            await _keep_changes(task, name, before_error, error)
+            await run.keep_changes(given, name, before_error, error)
             raise
         try:
             data = run.codec.encode(output) if has_tools else run.encode_for(name, output)
@@ -276,7 +306,7 @@ async def _record(task: _Task, name: str, work: Callable[[], Any], *, has_tools:
         update = change(as_update(run.codec.decode(data), is_root=is_root))
         return run.codec.encode(as_node_result(update)), *rest
 
-    if replayed := await replay_changes(run.journal, before_error, scope):
+    if replayed := await replay_changes(run.journal, before_error, scope.path):
         given.changes = run.codec.decode(replayed)
     try:
         # The nodes of a prebuilt agent only repeat its model calls and tool calls.
@@ -303,19 +333,6 @@ async def _record(task: _Task, name: str, work: Callable[[], Any], *, has_tools:
     return output
 
 
-async def _keep_changes(task: _Task, node: str, scope: Scope, error: Exception) -> None:
-    """Record the changes that precede a node's exception, unless the node will start again."""
-    run = task.invocation.run
-    given = task.given
-    if not given.changes:
-        return
-    is_outage = run.journal.execution.failures.outage_in(error) is not None
-    if isinstance(error, GraphBubbleUp) or (is_outage and not run.raises_outage(task.scope)):
-        given.changes = []
-    else:
-        await record_changes(run.journal, scope, run.encode_for(node, given.changes))
-
-
 def _identify_added_messages(invocation: Invocation, output: Any) -> None:
     """Give stable ids to messages that were added in place, before a reducer gives random ids."""
     if not invocation.unmerged:
@@ -332,52 +349,16 @@ def _identify_added_messages(invocation: Invocation, output: Any) -> None:
             invocation.run.message_ids.note(messages)
 
 
-def _apply_changes(task: _Task, node: str) -> None:
+def _apply_changes(task: _Task, node: str, *, is_tool: bool) -> None:
     """Make the changes in place of a node that has ended, with or without an output."""
-    invocation, _, scope, _, state, given, _ = task
+    invocation, _, scope, _, state, has_fields, given, config = task
     if not given.changes:
         return
     run = invocation.run
     fields = {ROOT: state} if is_root_state(invocation.channels) else read_fields(state)
-    is_sent = task.config["metadata"]["langgraph_path"][0] == _SENT_TASK
+    is_sent = config["metadata"]["langgraph_path"][0] == _SENT_TASK and not has_fields
     for field, value in () if is_sent else fields.items():
         if isinstance(value, list) and merges_messages(invocation.channels.get(field)):
             invocation.unmerged[field] = value, run.seed + scope.path + b"added"
     run.message_ids.note(given.changes)
-    try:
-        given.apply_changes()
-    except LookupError:
-        run.reject(
-            f"Node {node!r} has changed a part of its input in place that the input now lacks. The "
-            "prompt and the edges must give the same values in each execution."
-        )
-
-
-def _only_calls_tools(node: Any) -> bool:
-    """Return True for a `ToolNode` without middleware. No public attribute has the middleware."""
-    hooks = (getattr(node, name, True) for name in ("_wrap_tool_call", "_awrap_tool_call"))
-    return type(node) is ToolNode and not any(hooks)
-
-
-def _tool_calls(state: Any) -> list[Any]:
-    """Return the tool calls in the input of a `ToolNode`."""
-    match state:
-        case {"tool_call": call}:
-            return [call]
-        case [*_, {"type": "tool_call"}]:
-            return list(state)
-    messages: Any
-    if isinstance(state, list):
-        messages = state
-    elif isinstance(state, dict):
-        messages = state.get("messages")
-    else:
-        messages = getattr(state, "messages", None)
-    return next(
-        (
-            list(message.tool_calls)
-            for message in reversed(messages or ())
-            if isinstance(message, AIMessage)
-        ),
-        [],
-    )
+    run.apply_changes(given, node, is_exclusive=lambda _: is_tool)

@@ -9,6 +9,7 @@ node started. Its other keys depend on that part:
 - A dict or record has "set" and "removed".
 - A set has "added" and "removed".
 - A list has "order", with the earlier index of each item, or None for the next item of "added".
+  "size" is its earlier length.
 """
 
 import copy
@@ -58,8 +59,11 @@ class NodeInput:
         """Return a copy for the node to work on."""
         return InputCopy(self._state, self._find_earlier_contents())
 
-    def apply_changes(self) -> None:
+    def apply_changes(self) -> list[tuple[Change, list[Any]]]:
         """Make the node's changes in the graph's state.
+
+        Returns:
+            The changes that have overwritten the assignments of a parallel node, with those keys.
 
         Raises:
             LookupError: The input lacks a changed part.
@@ -76,12 +80,16 @@ class NodeInput:
             for key in change["path"]:
                 part = read_earlier(part)[key]
             targets.append((change, part, read_earlier(part)))
+        overwritten = []
         for change, part, before in targets:
             content = _read_content(part)
+            if keys := _list_overwritten(change, before, content):
+                overwritten.append((change, keys))
             self._log.append((part, content))
             _write_content(part, _apply(change, before, content))
             if isinstance(part, BaseModel):
                 part.model_fields_set.update(change["set"])
+        return overwritten
 
     def list_unreturned(self, result: Any, graph: Any) -> list[Change]:
         """Return the changes, except those to a field on which the node's result has that effect.
@@ -216,7 +224,7 @@ def _compare(before: Any, after: Any) -> Change | None:
             return None
         order = _match(before, after)
         added = [item for item, index in zip(after, order, strict=True) if index is None]
-        return {"order": order, "added": added}
+        return {"order": order, "added": added, "size": len(before)}
     if _are_identical(before.values(), after.values()) and list(before) == list(after):
         return None
     kept = [key for key in before if key in after]
@@ -232,6 +240,7 @@ def _apply(change: Change, before: Any, current: Any) -> Any:
         return current - set(change["removed"]) | set(change["added"])
     if isinstance(current, dict):
         return {k: it for k, it in current.items() if k not in change["removed"]} | change["set"]
+    before = before[: change.get("size")]  # A retry may reuse a tool's result in a longer state.
     origins = _match(before, current)
     remaining = set(origins)
     added = iter(change["added"])
@@ -244,6 +253,16 @@ def _apply(change: Change, before: Any, current: Any) -> Any:
         if origin is None:
             items.insert(position, current[position])
     return items
+
+
+def _list_overwritten(change: Change, before: Any, current: Any) -> list[Any]:
+    """Return the keys that a parallel node has assigned too. Two equal numbers may be two sums."""
+    return [
+        key
+        for key, value in change.get("set", {}).items()
+        if current.get(key) is not before.get(key)
+        and not (isinstance(value, str | bool | None) and value == current.get(key))
+    ]
 
 
 def _are_identical(first: Any, second: Any) -> bool:

@@ -77,16 +77,16 @@ async def read_writes(journal: StepJournal, run_id: str, update: bytes) -> bytes
 
 
 async def record_changes(journal: StepJournal, scope: Scope, changes: bytes) -> None:
-    """Record the changes of a node without a check, just before its call fails."""
+    """Record the changes of a tool or of a node without a check, just before its call fails."""
     await _record(journal, scope, _CHANGES, changes)
 
 
-async def replay_changes(journal: StepJournal, scope: Scope, node: Scope) -> bytes:
-    """Return the value of `record_changes`, or b"". Discard it if the node will run again."""
+async def replay_changes(journal: StepJournal, scope: Scope, call: bytes) -> bytes:
+    """Return the value of `record_changes`, or b"". Discard it if the path `call` has no result."""
     execution = journal.execution
     if not execution.has_result(scope.path):
         return b""
-    if execution.has_result(node.path):
+    if execution.has_result(call):
         return await _record(journal, scope, _CHANGES, b"")
     [position] = (entry.position for entry in journal.replay.entries if entry.path == scope.path)
 

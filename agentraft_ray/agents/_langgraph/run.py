@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -13,7 +14,8 @@ from agentraft_ray._providers.hooks import ModelRequest
 from agentraft_ray._providers.registry import split_model
 from agentraft_ray._values.readable import as_json
 from agentraft_ray.agents._agent_run import AgentRun
-from agentraft_ray.agents._langgraph.node_input import ChangeLog
+from agentraft_ray.agents._langgraph.node_input import Change, ChangeLog, NodeInput
+from agentraft_ray.agents._langgraph.node_outcomes import record_changes
 from agentraft_ray.agents._langgraph.values import GraphCodec, MessageIds
 from agentraft_ray.agents._langgraph.visits import Visits
 from agentraft_ray.agents._options import AgentOptions
@@ -31,7 +33,8 @@ class GraphRun(AgentRun):
 
     Attributes:
         seed: The source of the ids of messages. A fork shares it, because it may reuse updates.
-        change_log: The changes in place that nodes have made to the state.
+        change_log: The changes in place that nodes and tools have made to the state.
+        tool_starts: The length of that log when the `ToolNode` in a scope has started.
         handled_scopes: The scopes whose exceptions reach an error handler of the graph.
         graph_scopes: The scopes that only run a graph: those of the step and of subgraph nodes.
         approved: The `call_key` of each tool call that a human has approved.
@@ -44,6 +47,7 @@ class GraphRun(AgentRun):
         self.seed = f"{self.journal.replay.ids_of or ctx.run_id} {ctx.step_name}".encode()
         self.message_ids = MessageIds()
         self.change_log: ChangeLog = []
+        self.tool_starts: dict[Scope, int] = {}
         self.handled_scopes: set[Scope] = set()
         self.graph_scopes = {self.root}
         self.approved: set[str] = set()
@@ -68,6 +72,41 @@ class GraphRun(AgentRun):
                 f"The output of node {node!r} cannot be recorded: {error}. Keep clients and other "
                 "resources in context=."
             )
+
+    async def keep_changes(
+        self, given: NodeInput, name: str, scope: Scope, error: Exception
+    ) -> None:
+        """Record the changes that precede an exception, unless their code will start again."""
+        if not given.changes:
+            return
+        is_outage = self.journal.execution.failures.outage_in(error) is not None
+        is_awaited = is_outage and not self.raises_outage(self.journal.scope)
+        if isinstance(error, GraphBubbleUp) or is_awaited:
+            given.changes = []
+        else:
+            await record_changes(self.journal, scope, self.encode_for(name, given.changes))
+
+    def apply_changes(
+        self, given: NodeInput, name: str, is_exclusive: Callable[[Change], bool]
+    ) -> None:
+        """Make the changes of a node or tool, or fail the step.
+
+        A change that `is_exclusive` must not overwrite a parallel one, which it has not seen.
+        """
+        try:
+            overwritten = given.apply_changes()
+        except LookupError:
+            self.reject(
+                f"{name!r} has changed a part of its input in place that the input now lacks. The "
+                "prompt and the edges must give the same values in each execution."
+            )
+        for change, keys in overwritten:
+            if is_exclusive(change):
+                self.reject(
+                    f"Parallel tool calls must change different values in place, but two calls in "
+                    f"{name!r} have both assigned {keys}. Return a Command for a field with a "
+                    "reducer, or list the tools in stateful=."
+                )
 
     def find_agent_name(self) -> str:
         """Return the name that the calling agent has in `create_agent`, or else its node's name."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 import traceback
 from collections.abc import Awaitable, Callable, Mapping
@@ -24,6 +25,7 @@ from agentraft_ray._util.blocking import maybe_await
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.readable import as_json
 from agentraft_ray.agents._agent_run import AgentToolCall, ToolFailed, Work
+from agentraft_ray.agents._langgraph.injected_state import InjectedState, split_changes
 from agentraft_ray.agents._langgraph.interrupts import invalid_answers_escaping, with_interrupts
 from agentraft_ray.agents._langgraph.run import GraphRun, Unrecordable, call_key
 from agentraft_ray.agents._mcp import McpTool
@@ -65,9 +67,11 @@ async def run_tool(
     )
 
     config = options.get("config") or ensure_config()
+    state = InjectedState(run, tool, tool_input, given)
+    await state.prepare(call)
 
-    async def work() -> Any:
-        result = await _invoke(tool, invoke, tool_input, {**options, "config": config})
+    async def run_on(own_input: Any) -> Any:
+        result = await _invoke(tool, invoke, own_input, {**options, "config": config})
         if not isinstance(result, ToolMessage):
             return result
         if result.status == "error":
@@ -82,25 +86,39 @@ async def run_tool(
             config = own
             return perform()
 
-        result = await with_interrupts(run, config, perform_with)
+        try:
+            result = await with_interrupts(run, config, perform_with)
+        except Exception as error:
+            await state.keep_changes(error)
+            raise
         try:
             run.codec.encode(result)
         except OutputNotEncodable:
             raise Unrecordable(result) from None
         return result
 
+    work = functools.partial(state.call_with_copy, run_on)
     try:
         # `ToolNode` needs the fields of a `ValidationError`, which a replay cannot restore.
         result = await run.run_tool(call, work, run_with_answers, (GraphBubbleUp, ValidationError))
     except Unrecordable as unrecordable:
-        return unrecordable.args[0]
-    except ToolFailed as error:
-        if call_id is None and isinstance(error.__cause__, CallFailed):
-            raise error.__cause__ from None  # The code of a node has called the tool.
-        return (
-            str(error) if call_id is None else _message(tool, call_id, str(error), status="error")
-        )
+        return state.apply_changes(unrecordable.args[0])
+    except Exception as error:
+        state.apply_changes()
+        if not isinstance(error, ToolFailed):
+            raise
+        return _as_error_reply(tool, call_id, error)
+    result = state.apply_changes(result)
     return result if call_id is None else _as_reply(tool, call_id, result)
+
+
+def _as_error_reply(tool: BaseTool, call_id: str | None, error: ToolFailed) -> Any:
+    """Return the result that reports a tool's failure, or raise the failure's cause."""
+    if call_id is not None:
+        return _message(tool, call_id, str(error), status="error")
+    if isinstance(error.__cause__, CallFailed):
+        raise error.__cause__ from None  # The code of a node has called the tool.
+    return str(error)
 
 
 def _as_reply(tool: BaseTool, call_id: str, result: Any) -> Any:
@@ -210,6 +228,7 @@ def _messages_of(result: Any) -> list[Any]:
 
 def _view(result: Any) -> Any:
     """Return the part of a tool's result that the model sees."""
+    result, _ = split_changes(result)
     result = next(reversed(_messages_of(result)), None)
     if isinstance(result, ToolMessage):
         return result.content

@@ -129,6 +129,9 @@ class MessageIds:
     def __init__(self) -> None:
         self._ids: dict[str | None, str | None] = {}
 
+    def __contains__(self, message_id: object) -> bool:
+        return message_id in self._ids
+
     def note(self, value: Any) -> None:
         """Keep the ids in a value, because a replay has the same ids."""
 
@@ -206,6 +209,18 @@ def with_ids(update: Any, channels: Mapping[str, Any], new_id: _NewId) -> Any:
     for key, value in fields.items():
         object.__setattr__(update, key, value)
     return update
+
+
+def list_messages(update: Any, channels: Mapping[str, Any]) -> list[BaseMessage]:
+    """Return the messages to which `with_ids` assigns ids, in its order."""
+    messages: list[BaseMessage] = []
+
+    def collect(message: BaseMessage) -> str | None:
+        messages.append(message)
+        return message.id
+
+    with_ids(update, channels, collect)
+    return messages
 
 
 def read_fields(value: Any) -> Mapping[str, Any]:

@@ -17,11 +17,14 @@ from langchain_core.messages import (
     HumanMessage,
     RemoveMessage,
     SystemMessage,
+    ToolMessage,
 )
+from langchain_core.tools import InjectedToolCallId, tool
 from langgraph.config import get_store
 from langgraph.errors import NodeError
 from langgraph.graph import END, START, StateGraph
 from langgraph.graph.message import add_messages
+from langgraph.prebuilt import InjectedState, InjectedStore, ToolNode, ToolRuntime
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, Overwrite, RetryPolicy, Send, interrupt
 from pydantic import BaseModel
@@ -145,6 +148,47 @@ CHANGES = [
     lambda state, text: state.update(text=text),
 ]
 
+# LangGraph's two ways to start each tool call as a task, and the start of the whole node.
+TOOL_ROUTES = [
+    lambda name, state, calls: [Send(name, [call]) for call in calls],
+    lambda name, state, calls: [
+        Send(name, {"__type": "tool_call_with_context", "tool_call": call, "state": state})
+        for call in calls
+    ],
+    lambda name, state, calls: name,
+]
+
+
+def declare_tool(work, form, *, uses_store):
+    """Return a tool that calls `work` with its text, its call's id, the state and the store."""
+
+    async def by_runtime(text: str, runtime: ToolRuntime):
+        return await work(text, runtime.tool_call_id, read(runtime.state), runtime.store)
+
+    async def by_state(
+        text: str, call: Annotated[str, InjectedToolCallId], state: Annotated[Any, InjectedState]
+    ):
+        return await work(text, call, read(state), get_store())
+
+    async def by_fields(
+        text: str,
+        call: Annotated[str, InjectedToolCallId],
+        messages: Annotated[list, InjectedState("messages")],
+        history: Annotated[list, InjectedState("history")],
+        order: Annotated[dict, InjectedState("order")],
+        store: Annotated[Any, InjectedStore],
+    ):
+        return await work(
+            text, call, {"messages": messages, "history": history, "order": order}, store
+        )
+
+    function = by_fields if uses_store else [by_runtime, by_state][form]
+    return tool("work", description="Work.")(function)
+
+
+async def pass_on(request, execute):
+    return await execute(request)
+
 
 class Generator:
     """The builder of one graph. Equal arguments give equal graphs.
@@ -164,6 +208,7 @@ class Generator:
 
     def __init__(self, seed, ask, without=(), ask_human=interrupt):
         self._random = random.Random(seed)
+        self._tool_random = random.Random(f"tools {seed}")  # Tools leave the other choices alone.
         self._ask = ask
         self._ask_human = ask_human
         self._without = without
@@ -208,6 +253,8 @@ class Generator:
         following = END
         later = []
         for position in range(length):
+            if position and self._tool_random.random() < 0.3:
+                following = self._add_tools(builder, prefix, following, is_parallel)
             add = self._random.choice(stages) if position else self._add_single
             following = add(builder, prefix, following, is_parallel)
             if add == self._add_single:
@@ -326,6 +373,56 @@ class Generator:
             builder.add_edge(start, join)
         builder.add_edge(join, following)
         return fork
+
+    def _create_tool(self, key, *, is_parallel, has_siblings):
+        choose = self._tool_random.choice
+        changes = [choose(INDEPENDENT_CHANGES if has_siblings else CHANGES) for _ in range(2)]
+        uses_store = not is_parallel and "store" not in self._without and choose([False, True])
+        ending = choose(["text", "error", "command", "conversation"][: 3 if has_siblings else 4])
+        self.features |= {"tools", "changes in place", *["store"] * uses_store}
+
+        async def work(text, call, state, store):
+            text = await self._ask(key, digest([text, state]))
+            if uses_store and not has_siblings:
+                await store.aput(("memo",), text, {"node": key})
+            for change in changes:
+                change(state, text)
+            if ending == "text":
+                return text
+            if ending == "error":
+                raise KeyError(text)
+            reply = ToolMessage(text, tool_call_id=call)
+            if ending == "command":
+                return Command(update={"messages": [reply], "notes": [f"{key} {text}"]})
+            state["messages"].append(reply)
+            return Command(update={"messages": find_objects(state), "order": state["order"]})
+
+        return declare_tool(work, choose([0, 1]), uses_store=uses_store)
+
+    def _add_tools(self, builder, prefix, following, is_parallel):
+        """Add a node that requests one or two tool calls, and the node that runs them."""
+        choose = self._tool_random.choice
+        source, name = self._name(prefix), self._name(prefix)
+        count = choose([1, 1, 2])
+        route = choose(TOOL_ROUTES)
+        if count > 1:
+            self.features.add("parallel")
+
+        def request(state):
+            ids = [f"{name} {number} {digest(state)}" for number in range(count)]
+            calls = [{"name": "work", "args": {"text": it}, "id": it} for it in ids]
+            return {"messages": [AIMessage(source, tool_calls=calls)]}
+
+        def start(state):
+            return route(name, state, read(state)["messages"][-1].tool_calls)
+
+        work = self._create_tool(prefix + name, is_parallel=is_parallel, has_siblings=count > 1)
+        node = ToolNode(
+            [work], handle_tool_errors="Failed.", awrap_tool_call=choose([None, pass_on])
+        )
+        builder.add_node(source, request).add_conditional_edges(source, start, [name])
+        builder.add_node(name, node).add_edge(name, following)
+        return source
 
     def _add_subgraph(self, builder, prefix, following, is_parallel):
         self.features.add("subgraphs")

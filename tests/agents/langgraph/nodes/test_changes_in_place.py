@@ -6,10 +6,8 @@ from typing import Annotated, Any, TypedDict
 
 import pytest
 from langchain_core.messages import AIMessage, HumanMessage
-from langchain_core.tools import tool
 from langgraph.graph import START, StateGraph
 from langgraph.graph.message import add_messages
-from langgraph.prebuilt import InjectedState, ToolNode
 from langgraph.types import Command
 from pydantic import BaseModel
 
@@ -167,16 +165,3 @@ async def test_edit_cannot_lose_a_change_silently():
         assert find_waiting(await coordinator.resume("r")) == child
         await coordinator.accept(*child, by="ann")
         assert "masked" in (await coordinator.resume("r")).output
-
-
-async def test_change_by_a_tool_is_named():
-    @tool
-    def mask(state: Annotated[dict, InjectedState]) -> str:
-        """Mask the card."""
-        edit_dataclass(state)
-        return "Done"
-
-    call = AIMessage("", tool_calls=[{"name": "mask", "args": {}, "id": "1"}])
-    nodes = [("ask", lambda _: {"messages": [call]}), ("tools", ToolNode([mask])), show]
-    graph = StateGraph(Plain).add_sequence(nodes).add_edge(START, "ask").compile()
-    assert "changed state['order'] in place" in (await run(graph, None)).error
