@@ -241,6 +241,8 @@ _STAGES = {
 
 
 def _describe_calls_forgotten(_: Plan, record: CallsForgotten) -> dict[str, Any]:
+    if record.checks_children:
+        return {"detail": "the step continues with the current checks"}
     if record.goes_back:
         return {"detail": "the calls from the blamed node on will be repeated"}
     return {

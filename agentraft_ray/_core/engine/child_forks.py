@@ -57,10 +57,17 @@ async def fork_child(
     kept = None
     if revision.is_check and not revision.changed:
         on_reject = (await logs.first_record(child.task.parent)).on_reject
-        kept = kept_outputs(origin, plan, (), [step.name for step in plan.spec.block], on_reject)
+        outcome = origin.finished and origin.finished.outcome
+        # The parent's course may rest on a failure.
+        is_final = outcome == "failed" and not (revision.is_retry or origin.blames_node)
+        is_over = outcome == "succeeded" or is_final
+        failed = [origin.plan.name(step) for step in origin.steps_to_restart() if is_over]
+        parents = [step.name for step in plan.spec.block]
+        kept = kept_outputs(origin, plan, failed, parents, on_reject)
+        is_same = origin.plan.definition_id == plan.definition_id and not origin.started_children
         if kept is not None:
             at = plan.require_index(kept.first_missing(plan), child.run_id)
-        elif origin.plan.definition_id == plan.definition_id and not origin.started_children:
+        elif is_same and is_over:
             return False
         else:  # The changed steps have no output that can be checked.
             at = plan.roots[0]

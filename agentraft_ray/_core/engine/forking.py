@@ -227,7 +227,7 @@ class Sharing:
 
     def _is_same(self, step: int) -> bool:
         if self._kept:
-            return self._origin.plan.name(step) in self._kept.steps
+            return self._origin.plan.name(step) in self._kept.copied
         new_index = self._new_indexes[step]
         if new_index is None or self._plan.name(new_index) in self._changed:
             return False

@@ -138,6 +138,7 @@ class Revision:
         led_to: The decisions that have undone effects to which the output of `origin` has led.
         parent_notes: The reviewers' notes on the calling step.
         is_check: Whether the child keeps its outputs, and only its new verifiers run.
+        is_retry: Whether that check also continues a failed child, as the user has requested.
     """
 
     origin: str
@@ -153,6 +154,7 @@ class Revision:
     led_to: tuple[HumanDecision, ...] = ()
     parent_notes: tuple[Note, ...] = ()
     is_check: bool = False
+    is_retry: bool = False
 
     @property
     def is_needed(self) -> bool:

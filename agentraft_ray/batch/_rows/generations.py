@@ -93,7 +93,9 @@ class Generations:
         if not entry.is_stale(self.version.id) or not has_same_work(entry.version, self.version.id):
             return False
         state = await self.coordinator.client.logs.fold(self.table.run_id(entry))
-        return bool(await self._find_changed_steps(entry, state))
+        if await self._find_changed_steps(entry, state):
+            return True
+        return await self._new_checks.concerns_open_step(entry, Redo(origin="check"), state)
 
     async def _next(self, entry: Entry, redo: Redo, *, may_be_new: bool) -> Entry:
         client = self.coordinator.client
@@ -175,6 +177,7 @@ class Generations:
             or state.plan.definition_id != self._plan.definition_id
             or (self._plan.covered - state.plan.covered and state.committed < state.plan.size)
             or await self._find_changed_steps(entry, state)
+            or await self._new_checks.concerns_open_step(entry, redo, state)
             # A fork from before a crash has already replaced the run.
             or await self.coordinator.client.store.meta(following) is not None
         )

@@ -50,8 +50,23 @@ class NewChecks:
         if self.compiled is not None:
             edited.update(await unreadable_outputs(self.logs, state.run_id, self.compiled))
         if entry.version == self.version.id and redo.discards:
-            edited.update(map(state.plan.name, state.proposed))  # A retry discards these outputs.
+            # A retry discards the outputs and questions that wait.
+            asking = (step for step in state.ready if not state.has_commit(step))
+            edited.update(map(state.plan.name, [*state.proposed, *asking]))
         return kept_outputs(state, self.version.plan, edited, parents, redo.on_reject)
+
+    async def concerns_open_step(self, entry: Entry, redo: Redo, state: RunState) -> bool:
+        """Return True if an unfinished step has child runs that may have other verifiers."""
+        if entry.version == self.version.id or not state.started_children:
+            return False
+        kept = await self.find_kept_outputs(entry, redo, state)
+        _, changed = await self._find_changes(version_after(entry, state.versions))
+        steps = {child.step for child in state.started_children.values()}
+        return kept is not None and any(
+            state.plan.name(step) in kept.continued and state.plan.step(step).name in changed
+            for step in steps
+            if step is not None
+        )
 
     async def is_only_checked(self, entry: Entry, redo: Redo) -> bool:
         """Return True if a queued row repeats no work, unless a new verifier rejects an output."""
@@ -68,4 +83,4 @@ class NewChecks:
         if redo.status != "waiting":
             needed = set(map(plan.name, range(plan.size)))
         kept = await self.find_kept_outputs(entry, redo, state)
-        return kept is not None and needed <= kept.steps
+        return kept is not None and needed <= kept.copied

@@ -1,5 +1,6 @@
 """A tool that changes its injected state in place gives LangGraph's result, also in a replay."""
 
+from contextlib import asynccontextmanager
 from typing import Annotated, Any
 
 import pytest
@@ -8,6 +9,7 @@ from langchain.agents.middleware import wrap_tool_call
 from langchain_core.tools import tool
 from langchain_openai import ChatOpenAI
 from langgraph.prebuilt import InjectedState, ToolRuntime
+from openai import DefaultAsyncHttpxClient
 
 from agentraft_ray import Step, Task, wrap
 from agentraft_ray.agents import langgraph
@@ -47,8 +49,9 @@ def read_cart(state):
     return state["cart"] | {"items": sorted(state["cart"]["items"])}
 
 
-def calling(*rounds):
-    """Return a model that calls the tools of one round in each reply."""
+@asynccontextmanager
+async def open_agent(rounds, middleware=()):
+    """Yield an agent whose model calls the tools of one round in each reply."""
 
     def reply(request):
         done = sum(message["role"] == "assistant" for message in request.body["messages"])
@@ -56,12 +59,10 @@ def calling(*rounds):
         calls = [(name, {"item": f"{done}.{index}"}) for index, name in enumerate(names)]
         return Reply(tools=tuple(calls)) if calls else Reply(text="Done.")
 
-    return ModelServer(reply)
-
-
-def build_agent(server, middleware=()):
-    model = ChatOpenAI(model="m", base_url=server.base_url("openai"), api_key="unused")
-    return create_agent(model, [add, count], state_schema=Shop, middleware=middleware)
+    async with ModelServer(reply) as server, DefaultAsyncHttpxClient() as http:
+        url = server.base_url("openai")
+        model = ChatOpenAI(model="m", base_url=url, api_key="unused", http_async_client=http)
+        yield create_agent(model, [add, count], state_schema=Shop, middleware=middleware)
 
 
 @pytest.mark.parametrize(
@@ -69,8 +70,7 @@ def build_agent(server, middleware=()):
     [([], {}), ([note_call], {"checks": {"tools": None}}), ([], {"effects": ["add"]})],
 )
 async def test_crash_at_each_record_keeps_the_changes(middleware, options):
-    async with calling(["add", "add", "count"], ["count"]) as server:
-        agent = build_agent(server, middleware)
+    async with open_agent([["add", "add", "count"], ["count"]], middleware) as agent:
         expected = read_cart(await agent.ainvoke(prompt(None)))
         carts = []
 
@@ -85,8 +85,8 @@ async def test_crash_at_each_record_keeps_the_changes(middleware, options):
 
 @pytest.mark.parametrize("stateful", [[], ["count"]])
 async def test_parallel_calls_cannot_lose_an_assignment(stateful):
-    async with calling(["count", "count"]) as server:
-        agent = langgraph(build_agent(server), prompt=prompt, output="cart", stateful=stateful)
+    async with open_agent([["count", "count"]]) as graph:
+        agent = langgraph(graph, prompt=prompt, output="cart", stateful=stateful)
         async with wrap(Step("shop", agent), store="memory") as coordinator:
             result = await coordinator.run(Task("Shop"))
     if stateful:

@@ -814,7 +814,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         notes: The reviewers' notes in `feedback`.
         noted_child: See `HumanDecision.only_child`.
         has_child_answers: Whether the step keeps answers that its new child runs must inherit.
-        checks_children: Whether the step replays only to verify the outputs of its child runs.
+        checks_children: Whether the child runs of the fork's origin are kept, and only verified.
         prepaid: The reply that the run's batch has bought for this sample. The run's owner sets it.
         draft: The output that `feedback` is about.
         unread: The id, the text and the answer of each question in `Journal.unread`.

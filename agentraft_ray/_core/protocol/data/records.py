@@ -508,7 +508,8 @@ class CallsForgotten(_Record, frozen=True, tag="forgotten"):
 
     If `rewinds` is set, the step also repeats the calls after its last effect. See
     `Journal.rewind`. If `goes_back` is set, the step goes back to the node that it has blamed,
-    because the effects since then need no further answer.
+    because the effects since then need no further answer. With `checks_children`, a fork continues
+    the open step of its origin, and the step's replay runs the new verifiers of its child runs.
     """
 
     step: int
@@ -516,6 +517,7 @@ class CallsForgotten(_Record, frozen=True, tag="forgotten"):
     at: float
     rewinds: bool = False
     goes_back: bool = False
+    checks_children: bool = False
 
 
 class RolledBack(_Record, frozen=True, tag="rolledback"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from agentraft_ray._core.protocol.data.calls import EFFECT_END_STAGES, ORPHANED, GuardCheck
 from agentraft_ray._core.protocol.data.records import CallRecorded, CallsForgotten
+from agentraft_ray._core.protocol.folding.checks import continue_with_checks
 from agentraft_ray._core.protocol.folding.children import go_back_to_child, outdate_inherited
 from agentraft_ray._core.protocol.folding.costs import charge_part
 from agentraft_ray._core.protocol.folding.decisions import approves_tool, drop_defaults
@@ -199,3 +200,5 @@ def apply_calls_forgotten(state: RunState, record: CallsForgotten) -> None:
         rewind_journal(state, record.step)
     if record.goes_back and (blame := state.step_progress(record.step).blame):
         go_back_to_child(state, *blame)
+    if record.checks_children:
+        continue_with_checks(state, record.step)

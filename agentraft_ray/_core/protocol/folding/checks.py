@@ -34,8 +34,21 @@ def apply_check_requested(state: RunState, record: CheckRequested) -> None:
         _prepare_replay(state, step)
 
 
+def continue_with_checks(state: RunState, step: int) -> None:
+    """Let an open step replay its calls. It raises its open questions and its blame again."""
+    if not state.is_copied() or step not in state.ready:
+        reject_record(state, "only a fork can check the open steps that it has copied")
+    progress = edit_progress(state, step)
+    progress.checks_children = True
+    progress.questions = {}
+    progress.blame = None
+    _prepare_replay(state, step)
+    journal = edit_journal(state, step)
+    journal.before_checks = journal.outcomes | journal.before_checks
+
+
 def _prepare_replay(state: RunState, step: int) -> None:
-    """Let a committed step request its child runs again, including those inside its calls."""
+    """Let a step request its child runs again, including those inside its calls."""
     progress = edit_progress(state, step)
     journal = edit_journal(state, step)
     progress.proposal = None

@@ -39,12 +39,12 @@ def outdate_after_rejection(state: RunState, step: int, spared: Set[bytes] = EMP
 
 
 def outdate_inherited(state: RunState, children: Iterable[bytes]) -> None:
-    """Outdate the child runs that a fork has copied, unless their step keeps its commit."""
+    """Outdate the child runs that a fork has copied, unless their step keeps its work."""
     for key in children:
         step = state.started_children[key].step
         if step is None:  # Any step may take the place of a removed step.
             outdate(state, [key], max(state.fork_reruns.values(), default=Rerun.CODE))
-        elif not state.is_committed(step) and step not in state.checks:
+        elif not (state.is_committed(step) or step in state.checks or state.checks_children(step)):
             outdate(state, [key], state.rerun_in_fork(step))
 
 

@@ -84,6 +84,8 @@ class Journal:
         has_progressed: Whether a call has succeeded since that retry.
         failed_model_calls: The paths of the model calls that have failed since that retry.
         stopping: The ids of the questions about effects that a human has answered with "fail".
+        before_checks: The outcomes before a fork has checked the child runs again. A child that is
+            only checked keeps its place in the order of the calls.
     """
 
     outcomes: dict[bytes, _Outcome] = field(default_factory=dict)
@@ -97,6 +99,7 @@ class Journal:
     has_progressed: bool = False
     failed_model_calls: frozenset[bytes] = frozenset()
     stopping: frozenset[bytes] = frozenset()
+    before_checks: dict[bytes, _Outcome] = field(default_factory=dict)
 
     @property
     def is_stopped(self) -> bool:
@@ -175,6 +178,7 @@ class Journal:
         """Discard outcomes, so that the retry that starts at `position` repeats those calls."""
         for path in paths:
             self.outcomes.pop(path, None)
+            self.before_checks.pop(path, None)
         self.retried_at = position
         self.has_progressed = False
         self.failed_model_calls = frozenset()
@@ -226,10 +230,11 @@ class Journal:
         path = self.find_path(child)
         if path is None:
             return {*self.outcomes, *self.effects}
-        end = self.outcomes[path]
+        outcomes = {path: self.before_checks.get(path, it) for path, it in self.outcomes.items()}
+        end = outcomes[path]
         later = {
             path
-            for path, outcome in self.outcomes.items()
+            for path, outcome in outcomes.items()
             if outcome.position > end.position and outcome.started_at >= end.ended_at
         }
         later |= {
@@ -248,6 +253,7 @@ class Journal:
     def go_back_to(self, child: bytes, position: int) -> None:
         """Remove `find_later` from the journal, as a rollback removes the work of later steps."""
         later = self.find_later(child)
+        self.before_checks.pop(self.find_path(child) or b"", None)  # It will run again.
         self._restart_without(later, position)
         self.effects = {path: use for path, use in self.effects.items() if path not in later}
 

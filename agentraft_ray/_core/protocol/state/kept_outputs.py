@@ -9,7 +9,13 @@ from graphlib import TopologicalSorter
 from msgspec.structs import replace
 
 from agentraft_ray._core.protocol.data.plan import Plan, identifying_part
-from agentraft_ray._core.protocol.data.records import CheckRequested, Record, StepCommitted
+from agentraft_ray._core.protocol.data.records import (
+    CallsForgotten,
+    CheckRequested,
+    Record,
+    RunReopened,
+    StepCommitted,
+)
 from agentraft_ray._core.protocol.data.values import OnReject
 from agentraft_ray._core.protocol.state.run_state import RunState
 
@@ -24,13 +30,20 @@ class KeptOutputs:
         steps: The steps whose committed or waiting outputs are kept.
         checked: The steps among them that have other verifiers, or whose child runs may have.
         replayed: The steps among them that replay their calls, to reach their child runs.
+        continued: The further steps that have no output yet, and keep their calls and child runs.
         on_reject: See `RunAdmitted`.
     """
 
     steps: frozenset[str]
     checked: frozenset[str]
     replayed: frozenset[str]
+    continued: frozenset[str]
     on_reject: OnReject
+
+    @property
+    def copied(self) -> frozenset[str]:
+        """The steps whose records the fork copies."""
+        return self.steps | self.continued
 
     def first_missing(self, plan: Plan) -> str:
         """Return the first step that must run, or the last step if all outputs are kept."""
@@ -42,6 +55,13 @@ class KeptOutputs:
     ) -> list[Record]:
         """Return the records that follow the copied log of `origin` in a fork with this plan."""
         found: list[Record] = []
+        continued = sorted(plan.require_index(name, origin.run_id) for name in self.continued)
+        exhausted = set(map(origin.plan.name, origin.steps_to_restart()))
+        if (end := origin.finished) is not None and end.outcome == "failed" and continued:
+            # These steps receive what a retry of the origin would give them.
+            steps = tuple(step for step in continued if plan.name(step) in exhausted)
+            found += end, RunReopened(origin.token.epoch, origin.token.owner, now, steps)
+        found += (CallsForgotten(step, (), now, checks_children=True) for step in continued)
         for step in _parents_first(plan):
             name = plan.name(step)
             old = origin.plan.index_of(name)
@@ -77,6 +97,7 @@ def kept_outputs(
     kept = set[str]()
     checked = set[str]()
     replayed = set[str]()
+    continued = set[str]()
     with_children = {child.step for child in origin.started_children.values()}
     excluded = {*edited, *_find_redefined_steps(old, plan), *_found_wrong(origin, plan)}
     for step in _parents_first(plan):
@@ -96,19 +117,30 @@ def kept_outputs(
             or (pending is not None and pending.request.replays)
         )
         is_checked = replays or pending or has_other_checks(origin, index, plan, step)
-        if not _has_output(origin, index) or (is_checked and step in plan.covered):
+        if not _has_output(origin, index):
+            if _can_continue(origin, index) and not (spec.votes or step in plan.covered):
+                continued.add(name)
             continue
-        if replays and (spec.votes or not origin.has_commit(index)):
+        if (is_checked and step in plan.covered) or (replays and spec.votes):
             continue
         kept.add(name)
         if is_checked:
             checked.add(name)
         if replays:
             replayed.add(name)
-    is_waiting = not kept.isdisjoint(map(old.name, origin.proposed))
-    if not checked and not (is_waiting and _has_later_check(origin, plan, excluded, parents)):
+    is_open = continued or not kept.isdisjoint(map(old.name, origin.proposed))
+    if not checked and not (is_open and _has_later_check(origin, plan, excluded, parents)):
         return None
-    return KeptOutputs(frozenset(kept), frozenset(checked), frozenset(replayed), on_reject)
+    return KeptOutputs(
+        frozenset(kept), frozenset(checked), frozenset(replayed), frozenset(continued), on_reject
+    )
+
+
+def _can_continue(origin: RunState, step: int) -> bool:
+    """Return True if a step without a usable output has calls to replay, and may still run."""
+    progress = origin.step_progress(step)
+    blames_other = progress.blame is not None and progress.blame[0] != step
+    return bool(progress.journal) and not (progress.proposal or progress.unfilled or blames_other)
 
 
 def has_other_checks(origin: RunState, index: int, plan: Plan, step: int) -> bool:
@@ -120,11 +152,11 @@ def has_other_checks(origin: RunState, index: int, plan: Plan, step: int) -> boo
 def _has_later_check(
     origin: RunState, plan: Plan, edited: Collection[str], parents: Collection[str]
 ) -> bool:
-    """Return True if only the verifiers have changed of a step that has no output yet."""
+    """Return True if only the verifiers have changed of a step that has no commit yet."""
     for step in range(plan.size):
         index = origin.plan.index_of(plan.name(step))
         name = plan.step(step).name
-        if index is None or name in edited or _has_output(origin, index):
+        if index is None or name in edited or origin.has_commit(index):
             continue
         if name in parents or has_other_checks(origin, index, plan, step):
             return True

@@ -49,6 +49,7 @@ class StepProgress(msgspec.Struct, gc=False):
         blame: The earlier step that this step has blamed, until it is rolled back or kept.
         blamed_child: The blame of one of this step's child runs.
         is_recalled: Whether the waiting output has lost its commit, and keeps its calls.
+        checks_children: See `CallsForgotten`.
     """
 
     journal: Journal | None = None
@@ -66,9 +67,16 @@ class StepProgress(msgspec.Struct, gc=False):
     original: Payload | None = None
     invalid_edit: Edit | None = None
     unfilled: int = 0
+    checks_children: bool = False
 
     def copy_for_retry(self) -> StepProgress:
         """Return the part that an operator's retry keeps: the calls, their cost and blame."""
         return StepProgress(
-            self.journal, self.booked, self.trace_edits, self.opened, self.blame, self.blamed_child
+            self.journal,
+            self.booked,
+            self.trace_edits,
+            self.opened,
+            self.blame,
+            self.blamed_child,
+            checks_children=self.checks_children,
         )

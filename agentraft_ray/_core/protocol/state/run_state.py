@@ -394,7 +394,9 @@ class RunState:
         return proposal.output.digest != self.output_digest(step)
 
     def checks_children(self, step: int) -> bool:
-        """Return True if a step's open attempt only replays, so that its children are checked."""
+        """Return True if a step keeps the child runs of this fork's origin, and checks them."""
+        if self.step_progress(step).checks_children:
+            return True
         check = self.checks.get(step)
         return bool(check and check.request.replays and check.attempt == self.history(step).attempt)
 

@@ -173,7 +173,8 @@ class ChildCall(StepCall):
         revision = self._revision(record)
         if record.error is not None:  # The step has received no receipt, so it keeps its course.
             revision = dataclasses.replace(revision, undone=())
-        if revision.blame or revision.outdated or revision.undone or revision.is_check:
+        is_check = revision.is_check and not revision.is_retry
+        if revision.blame or revision.outdated or revision.undone or is_check:
             return True
         is_reopened = _is_exhausted(record) and not self._is_final(record)
         return (revision.is_needed or is_reopened) and not self._history.has_effect_after(position)

@@ -124,7 +124,8 @@ class ChildSpec:
         """
         old = earlier.child
         feedback = self.feedback(earlier)
-        if self.replay.checks_children and not replaces:
+        is_inherited = old is None or old.parent != self.info.parent
+        if self.replay.checks_children and is_inherited and not (replaces or self._is_due(known)):
             return Revision(
                 origin=earlier.name,
                 changed=frozenset(),
@@ -135,7 +136,8 @@ class ChildSpec:
                 has_new_hint=False,
                 keeps_hint=True,
                 may_skip_effects=known.may_be_skipped,
-                is_check=old is None or old.parent != self.info.parent,
+                is_check=True,
+                is_retry=earlier.error is not None and known.is_retried,
             )
         changed = self._changed_steps(old, in_fork=in_fork)
         if replaces:
@@ -164,6 +166,13 @@ class ChildSpec:
             may_skip_effects=known.may_be_skipped,
             parent_notes=self.replay.notes,
         )
+
+    def _is_due(self, known: KnownEffect) -> bool:
+        """Return True if a blame or a rejection has concerned the child since its latest record."""
+        blame = self.replay.blamed_child
+        if blame and blame.child == self.info.name and known.position < blame.position:
+            return True
+        return bool(known.rerun) and not known.is_received
 
     def _outdated_steps(self, earlier: CallRecorded, rerun: Rerun) -> frozenset[str]:
         """Return the steps that may have read a world that has changed since."""

@@ -220,6 +220,8 @@ class NodeCall(ChildCall):
         # The input may have a part that differs in each execution, such as a random id. That does
         # not renew a visit that waits, is blamed or is only checked again.
         is_in_place = earlier is not None and earlier.path == self.scope.path
+        if earlier and earlier.stage == "began" and earlier.attempt == self.ctx.attempt:
+            self._is_reopened |= self._revision(earlier).is_check  # It has no outcome to replay.
         is_continued = earlier and is_in_place and (self._is_reopened or self._is_resumed(earlier))
         self._replaces = bool(earlier and earlier.key != self._child.key and not is_continued)
         if earlier is None:

@@ -30,7 +30,7 @@ async def test_graph_agrees_with_langgraph(seed):
             case "release":
                 output = await trials.run_with_release(trial, generator)
             case "edit":
-                output = await trials.run_with_edited_checks(trial, generator)
+                output = await trials.run_with_edited_checks(trial, generator, len(requests))
             case _:
                 output = await trials.run_once(trial, generator)
     assert output == state

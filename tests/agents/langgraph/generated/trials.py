@@ -1,5 +1,7 @@
 """Comparisons of a generated graph with checked nodes and the same graph in LangGraph."""
 
+import asyncio
+import itertools
 import os
 import random
 from collections import Counter
@@ -9,16 +11,25 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
 from openai import AsyncOpenAI
 
-from agentraft_ray import InMemoryCheckpointStore, OutputRejected, Step, Task, wrap
+from agentraft_ray import (
+    InMemoryCheckpointStore,
+    NonRetryableError,
+    OutputRejected,
+    Step,
+    Task,
+    wrap,
+)
 from agentraft_ray.agents import Node, current_step, langgraph
+from agentraft_ray.client import Decision
 from agentraft_ray.testing import interrupt_at_call
 from agentraft_ray.testing.model_server import Reply
 from tests.agents.langgraph.generated.graphs import ANSWER, Generator, describe, digest
 
 HINT = "Avoid that word."
 SCENARIOS = ("kill", "release", "rejection", "blame", "edit")
-# A rollback does not undo writes to the store, and nobody answers the rows of the batch.
-OMITTED = {"blame": ("store",), "edit": ("interrupts",)}
+OMITTED = {"blame": ("store",)}  # A rollback does not undo writes to the store.
+# The places at which a row stands when its checks are edited, apart from its interrupts.
+STOPS = ("end", "start of node", "update", "output", "failure", "kill")
 
 
 def list_seeds(default):
@@ -81,17 +92,49 @@ def is_inside(key, outer):
     return key.startswith(f"{outer}/")
 
 
+class Stopper:
+    """The source of one failure at the end of a graph, or of one model call that never starts."""
+
+    def __init__(self, ask_model):
+        self._ask = ask_model
+        self._state = {"calls": 0, "fails": False}  # A mutable value is no part of a version.
+        self.has_blocked = asyncio.Event()
+
+    def arm(self, **state):
+        self._state |= state
+
+    async def ask(self, key, text):
+        self._state["calls"] -= 1
+        if not self._state["calls"]:
+            self.has_blocked.set()
+            await asyncio.Future()
+        return await self._ask(key, text)
+
+    def describe(self, state):
+        if self._state["fails"]:
+            self.arm(fails=False)
+            raise NonRetryableError("The graph has failed once.")
+        return describe(state)
+
+
 class Trial:
     """One seed's graph, scenario and checks.
 
     Attributes:
         faulty: The key of the node whose model errs, or "".
+        stop: One of `STOPS`, or "" if no check is edited.
     """
 
     def __init__(self, seed, ask_model, scenarios=SCENARIOS, without=()):
         self.scenario = scenarios[seed % len(scenarios)]
         self.random = random.Random(f"checks {seed}")
-        self._arguments = seed, ask_model, (*without, *OMITTED.get(self.scenario, ()))
+        self.stop = STOPS[seed // len(scenarios) % len(STOPS)] if self.scenario == "edit" else ""
+        self.stopper = Stopper(ask_model)
+        self._arguments = (
+            seed,
+            self.stopper.ask if self.stop else ask_model,
+            (*without, *OMITTED.get(self.scenario, ())),
+        )
         generator = self.generate()
         self.features = generator.features
         self.faulty = ""
@@ -125,10 +168,10 @@ class Trial:
         agent = langgraph(
             generator.compile(),
             prompt=lambda _: generator.create_input(),
-            output=describe,
+            output=self.stopper.describe if self.stop else describe,
             checks=checks,
         )
-        return Step("graph", agent)
+        return Step("graph", agent, needs_approval=self.stop == "output")
 
     async def run_bare(self, script):
         """Return LangGraph's final state, the items in its store, and the model's requests."""
@@ -150,7 +193,7 @@ class Trial:
 
     def compare_requests(self, script, expected):
         """Assert that the model has received LangGraph's requests, and no needless others."""
-        if self.scenario == "kill" and "parallel" in self.features:
+        if "kill" in (self.scenario, self.stop) and "parallel" in self.features:
             assert script.requests.keys() == expected.keys()  # A call in flight is lost.
         elif self.scenario != "blame":
             assert script.requests == expected
@@ -215,16 +258,50 @@ async def run_with_release(trial, generator):
         return read_output(await finish(coordinator, await coordinator.resume("r")))
 
 
-async def run_with_edited_checks(trial, generator):
+async def run_until_stop(trial, batch):
+    running = asyncio.create_task(batch.run())
+    blocked = asyncio.create_task(trial.stopper.has_blocked.wait())
+    await asyncio.wait([running, blocked], return_when=asyncio.FIRST_COMPLETED)
+    running.cancel()
+    blocked.cancel()
+    with suppress(asyncio.CancelledError):
+        await running
+    trial.stopper.arm(calls=0)
+
+
+async def run_with_edited_checks(trial, generator, calls):
+    """Edit the checks at each stop of a row, before and after the decision, and at its end."""
     store = InMemoryCheckpointStore()
-    edited = {key: also_passes if it is passes else it for key, it in trial.checks.items()}
+    trial.stopper.arm(
+        calls=trial.random.randint(1, calls + 1) if trial.stop == "kill" else 0,
+        fails=trial.stop == "failure",
+    )
+    gates = {
+        "approve_before": trial.stop == "start of node",
+        "needs_approval": trial.stop == "update",
+    }
     outputs = []
-    for checks in trial.checks, edited, trial.checks:
+    for number, check in zip(range(40), itertools.cycle([passes, also_passes]), strict=False):
+        checks = {key: check if it is passes else it for key, it in trial.checks.items()}
+        checks[trial.last] = Node(check, **gates)
         async with wrap(trial.build_step(checks, generator), store=store) as coordinator:
-            batch = coordinator.batch([{"goal": "Go"}], name="rows").aio
-            status = await (batch.retry(stale=True) if outputs else batch.run())
+            batch = coordinator.batch([{"goal": "Go"}], name="rows", max_failure_rate=1).aio
+            if number:
+                await batch.retry(stale=not await batch.rows(status="failed"))
+            else:
+                await run_until_stop(trial, batch)
             [row] = await batch.rows()
-            assert (status.succeeded, status.stale) == (1, 0), row.error
-            outputs.append(row.output)
-    assert outputs == [outputs[0]] * 3
+            assert row.status != "failed" or "has failed once" in row.reason, row.reason
+            assert not await batch.rows(stale=True)
+            if row.status == "succeeded":
+                outputs.append(row.output)
+            elif row.status == "waiting" and number:
+                wait = (await coordinator.client.waits(row.run_id))[0]
+                decision = ("answer", ANSWER) if wait.about == "question" else ("accept",)
+                await coordinator.client.decide(Decision(wait.run_id, wait.id, *decision))
+                if wait.about == "running":  # A fork does not inherit the approval of a start.
+                    await batch.run()
+        if len(outputs) == 2:
+            break
+    assert outputs == [outputs[0]] * 2
     return outputs[0]
