@@ -208,7 +208,6 @@ class AgentRun:
         self.waits_for_outage = options.on_outage == "wait"
         # The Python tools that may appear later, unless a hook renames them.
         self.expected_tools: Collection[str] = ()
-        self._guard = options.guard or Guard()
         self._unmatched = set(options.named_effects)
         self._listed: defaultdict[Scope, set[str]] = defaultdict(set)
         self._auxiliary: set[Scope] = set()
@@ -218,6 +217,11 @@ class AgentRun:
         # An evaluation or experiment changes the results of reads, and performs no effect.
         self._is_experiment = self.journal.execution.interceptor is not None
         self._confirmations = Confirmations(self.journal)
+
+    @functools.cached_property
+    def _guard(self) -> Guard:
+        # A new guard walks the stack, and most checked nodes call no tool.
+        return self.options.guard or Guard()
 
     # --- model calls ---
 
