@@ -124,3 +124,5 @@ def is_installed(module: str) -> bool:
         return importlib.util.find_spec(module) is not None
     except ModuleNotFoundError:  # the parent package is missing
         return False
+    except ValueError:  # The module was created at run time, such as a test's stub.
+        return True

@@ -146,8 +146,9 @@ def leftovers(status: BatchStatus) -> Iterator[str]:
     if status.stale:
         rows = format_count(status.stale, "row belongs", "rows belong")
         yield (
-            f"{rows} to another version of the pipeline or its prompts. Run them again with "
-            f"retry(stale=True) (batch retry {status.name} --stale)."
+            f"{rows} to another version of the pipeline or its prompts. Update them with "
+            f"retry(stale=True) (batch retry {status.name} --stale). If only checks have changed, "
+            "that verifies the stored outputs."
         )
     if status.gone_failed:
         yield f"{status.gone_failed:,} failed or cancelled rows are no longer in the input."

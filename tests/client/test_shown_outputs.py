@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from pydantic import BaseModel
 
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, wrap
 from agentraft_ray._util.identity import digest
@@ -210,3 +211,12 @@ def test_deeply_nested_value_is_displayed() -> None:
 def test_long_integers_are_displayed(digits: int) -> None:
     data = encode_output(10**digits + 1)
     assert encode_output(read_back(display_text(data).text, is_text=False)) == data
+
+
+def test_state_of_a_model_has_pydantics_names() -> None:
+    class Message(BaseModel, extra="allow"):
+        text: str
+        role: str = "user"
+
+    shown = display_text(OutputType.of_annotation(Message).encode(Message(text="Hi"))).text
+    assert 'model_fields_set=["text"]' in shown

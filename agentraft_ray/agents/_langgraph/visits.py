@@ -13,7 +13,7 @@ from langgraph.store.base import BaseStore, PutOp
 
 from agentraft_ray._core.protocol.data.records import CallRecorded
 from agentraft_ray._core.protocol.state.journal import enclosing_paths
-from agentraft_ray._core.protocol.state.nodes import find_latest_visit, node_name
+from agentraft_ray._core.protocol.state.nodes import find_latest_visit, node_key, node_name
 from agentraft_ray._core.worker.effects.node_call import NodeInputs, NodeSpec, VisitResult
 from agentraft_ray._core.worker.journal.bridges import Bridge
 from agentraft_ray._core.worker.journal.call import CallSpec
@@ -369,7 +369,10 @@ class Visits:
         earlier = self._list_earlier(accuser)
         blamed = find_latest_visit(finding.blame or "", earlier)
         if blamed is None:
-            names = [*dict.fromkeys(map(node_name, earlier))][-_MAX_LISTED_NAMES:]
+            # Only a node's latest round is listed, because the indexes differ between rounds.
+            rounds = {node_key(visit): visit.partition("[")[0] for visit in earlier}
+            latest = (it for it in earlier if it.partition("[")[0] == rounds[node_key(it)])
+            names = [*dict.fromkeys(map(node_name, latest))][-_MAX_LISTED_NAMES:]
             problem = (
                 f"The blame of node {accuser.key!r} must name an earlier node that is listed in "
                 f"checks=, got {finding.blame!r}. Valid names: {', '.join(names) or 'none'}. The "

@@ -131,7 +131,7 @@ async def draw_rows(grader: Grader, version: str, *, confirms: bool) -> RowSampl
         if stale:
             advice = (
                 f"{stale} of them have run before an edit of the pipeline. Undo the edit, or run "
-                "them again with retry(stale=True) or `agentraft batch retry --stale`."
+                f"them again with retry(stale=True) (batch retry {table.name} --stale)."
             )
         raise InvalidConfig(
             f"A diagnosis needs at least {MIN_ROWS} rows that have succeeded with the present "

@@ -37,8 +37,8 @@ _MAX_ROWS = 256
 _MAX_READS = 32
 _SAMPLE_ADVICE = "Run a sample first, with sample=100 (--sample 100)"
 _STALE_ADVICE = (
-    "Run any stale rows again with retry(stale=True) (batch retry --stale), or else another sample "
-    "with sample=100 (--sample 100)"
+    "Run any stale rows again with retry(stale=True) (batch retry {name} --stale), or else another "
+    "sample with sample=100 (--sample 100)"
 )
 
 
@@ -184,7 +184,7 @@ class Forecaster:
             problem = f"It needs {MIN_POINTS} finished rows of this version, and has {count}"
         elif self._has_other_versions:
             problem = "No row has finished with this version of the pipeline"
-            advice = _STALE_ADVICE
+            advice = _STALE_ADVICE.format(name=self._table.name)
         else:
             problem = "No row has finished"
         return CostForecast(rows=rows, missing=f"{problem}. {advice}.")

@@ -292,7 +292,7 @@ def describe_unchecked_rows(rows: int) -> str:
     """Return the warning about rows whose checks have changed."""
     return (
         f"{format_count(rows, 'row has', 'rows have')} not run with the current checks. Check the "
-        "stored outputs with retry(stale=True) (batch retry --stale)."
+        "stored outputs with retry(stale=True) (batch retry NAME --stale)."
     )
 
 

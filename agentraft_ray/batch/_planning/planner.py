@@ -973,7 +973,7 @@ def find_version_risks(head: Head, version: str, *, superseded: int = 0) -> dict
         "mixed_versions": (
             f"{rows} to another version of the pipeline or its prompts. "
             f"{_OPEN_JOBS if has_jobs else ''}Run them again with retry(stale=True) (batch retry "
-            "--stale)"
+            "NAME --stale)"
         )
     }
 

@@ -249,3 +249,21 @@ async def test_blame_keeps_a_listed_node_whose_input_is_unchanged(model):
     graph.add_edge(START, "a").add_edge("a", "b").add_edge("b", "c")
     read_output(await run(graph.compile(), {"a": None, "b": None, "c": blaming("a")}))
     assert model.calls == Counter(a=2, b=1, c=2)
+
+
+async def test_valid_names_are_those_of_the_latest_round():
+    def route(state):
+        sends = {0: "xyz", 3: "x"}.get(len(state["log"]), "")
+        return [Send("b", item) for item in sends] or "c"
+
+    graph = StateGraph(State).add_node("a", lambda _: {}).add_node("c", lambda _: {"c": "bad"})
+    graph.add_node("b", lambda item: {"log": [item]}).add_edge("b", "a")
+    graph.add_edge(START, "a").add_conditional_edges("a", route)
+    result = await run(graph.compile(), {"b": None, "c": blaming("typo")})
+    assert_failed(result, "Valid names: b[0].")
+
+
+async def test_review_names_the_graph_that_has_blamed_a_node(model):
+    model.answers["a"] = lambda *_: "bad"
+    result = await run(model.chain(), {"a": None, "c": blaming("a")})
+    assert "blamed by graph: node c#1 (traces_back)" in result.waiting_for[0]
