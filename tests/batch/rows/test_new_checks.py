@@ -449,6 +449,39 @@ async def test_declared_child_is_checked(office: Office, depth: int, on_reject: 
     assert office.calls == {"next": 2 * 2**depth}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("stop", ["question", "failure"])
+async def test_unfinished_step_keeps_its_calls_and_children(office: Office, stop: str) -> None:
+    async def draft() -> str:
+        office.calls["draft"] += 1
+        return "draft"
+
+    async def transfer(amount: int) -> None:
+        office.bank.append(amount)
+
+    def steps(verifier: Any) -> list[Step]:
+        page = Step("page", office.read, verifier=verifier)
+
+        async def pay(ctx: StepContext) -> int:
+            await ctx.call(draft, name="draft")
+            total: int = await ctx.run(page, {"total": 10})
+            await ctx.once("pay", transfer, total)
+            if stop == "question":
+                await ctx.ask("Is that all?")
+            elif not office.calls["new"]:
+                raise NonRetryableError("the printer is off")
+            return total
+
+        return [Step("pay", pay, children=[page])]
+
+    office.totals = [10]
+    await office.run(steps(None))
+    await (await office.open(steps(office.counted("new")))).retry(stale=stop == "question")
+    if stop == "question":
+        await office.decide("answer", "yes")
+    assert (await office.results(), office.calls, office.bank) == ([10], {"new": 1}, [10])
+
+
 async def test_expired_row_runs_again(office: Office) -> None:
     await office.run(office.steps())
     del office.store.table.runs[(await office.batch.rows())[0].run_id]
