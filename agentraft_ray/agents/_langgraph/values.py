@@ -217,7 +217,8 @@ def list_messages(update: Any, channels: Mapping[str, Any]) -> list[BaseMessage]
 
     def collect(message: BaseMessage) -> str | None:
         messages.append(message)
-        return message.id
+        message_id: str | None = message.id
+        return message_id
 
     with_ids(update, channels, collect)
     return messages
