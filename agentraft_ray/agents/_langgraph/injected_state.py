@@ -6,12 +6,13 @@ and so does a retry that reuses its result or its receipt.
 
 import dataclasses
 from collections.abc import Awaitable, Callable, Collection
-from typing import Any
+from typing import Any, get_args
 
 from langchain_core.tools import BaseTool
-from langgraph.prebuilt import ToolRuntime
-from langgraph.prebuilt.tool_node import _get_all_injected_args
+from langchain_core.tools.base import get_all_basemodel_annotations
+from langgraph.prebuilt import InjectedState, ToolRuntime
 
+from agentraft_ray._values.annotations import parameter_types
 from agentraft_ray.agents._agent_run import AgentToolCall
 from agentraft_ray.agents._langgraph.node_input import Change, NodeInput
 from agentraft_ray.agents._langgraph.node_outcomes import replay_changes
@@ -21,7 +22,7 @@ _CHANGES = "agentraft:changes"
 _RESULT = "result"
 
 
-class InjectedState:
+class StateArguments:
     """The arguments of one tool call that carry the state. Most calls have none.
 
     Args:
@@ -85,7 +86,7 @@ class InjectedState:
 
 
 def split_changes(stored: Any) -> tuple[Any, list[Change]]:
-    """Return the result and the changes in a value of `InjectedState.call_with_copy`."""
+    """Return the result and the changes in a value of `StateArguments.call_with_copy`."""
     if isinstance(stored, dict) and _CHANGES in stored:
         return stored[_RESULT], stored[_CHANGES]
     return stored, []
@@ -97,8 +98,22 @@ def _find_fields(
     """Return the arguments that carry the state, each with its field, or None for all fields."""
     hidden = tool_input.keys() - from_model
     runtimes = {name for name in hidden if isinstance(tool_input[name], ToolRuntime)}
-    declared = _get_all_injected_args(tool).state if hidden - runtimes else {}
-    return {name: declared.get(name) for name in sorted(runtimes | (hidden & declared.keys()))}
+    fields: dict[str, str | None] = dict.fromkeys(sorted(runtimes))
+    if others := sorted(hidden - runtimes):
+        function = getattr(tool, "func", None) or getattr(tool, "coroutine", None)
+        types = parameter_types(function) if function else {}
+        types |= get_all_basemodel_annotations(tool.get_input_schema())
+        fields |= {name: field for name in others for field in _list_injections(types.get(name))}
+    return fields
+
+
+def _list_injections(annotation: Any) -> list[str | None]:
+    """Return the field of each `InjectedState` in an annotation."""
+    if isinstance(annotation, InjectedState):
+        return [annotation.field]
+    if isinstance(annotation, type) and issubclass(annotation, InjectedState):
+        return [None]
+    return [field for part in get_args(annotation) for field in _list_injections(part)]
 
 
 def _read_state(argument: Any) -> Any:

@@ -25,7 +25,7 @@ from agentraft_ray._util.blocking import maybe_await
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.readable import as_json
 from agentraft_ray.agents._agent_run import AgentToolCall, ToolFailed, Work
-from agentraft_ray.agents._langgraph.injected_state import InjectedState, split_changes
+from agentraft_ray.agents._langgraph.injected_state import StateArguments, split_changes
 from agentraft_ray.agents._langgraph.interrupts import invalid_answers_escaping, with_interrupts
 from agentraft_ray.agents._langgraph.run import GraphRun, Unrecordable, call_key
 from agentraft_ray.agents._mcp import McpTool
@@ -67,7 +67,7 @@ async def run_tool(
     )
 
     config = options.get("config") or ensure_config()
-    state = InjectedState(run, tool, tool_input, given)
+    state = StateArguments(run, tool, tool_input, given)
     await state.prepare(call)
 
     async def run_on(own_input: Any) -> Any:

@@ -10,6 +10,7 @@ from langchain_core.tools import tool
 from langchain_openai import ChatOpenAI
 from langgraph.prebuilt import InjectedState, ToolRuntime
 from openai import DefaultAsyncHttpxClient
+from pydantic import BaseModel
 
 from agentraft_ray import Step, Task, wrap
 from agentraft_ray.agents import langgraph
@@ -21,7 +22,11 @@ class Shop(AgentState):
     cart: dict[str, Any]
 
 
-@tool
+class Item(BaseModel):
+    item: str
+
+
+@tool(args_schema=Item)
 def add(item: str, cart: Annotated[dict, InjectedState("cart")]) -> str:
     """Add an item to the cart."""
     cart["items"].append(item)
