@@ -81,9 +81,12 @@ async def start_graph(
     journaled.checkpointer = False
     journaled.interrupt_before_nodes = journaled.interrupt_after_nodes = ()
     state = with_stable_ids(input, graph.channels, run.seed + scope.path, lambda _: False)
+    if is_inner:
+        state = await _with_recorded_ids(invocation, state)
+    run.message_ids.note(list_messages(state, graph.channels))  # A `Send` must keep these ids.
     return method(
         journaled,
-        await _with_recorded_ids(invocation, state) if is_inner else state,
+        state,
         {**config, "configurable": {**config.get("configurable", {}), INVOCATION: invocation}},
         **{**options, "interrupt_before": None, "interrupt_after": None, "durability": None},
     )

@@ -110,11 +110,15 @@ def remove_second(state, text):
     return [RemoveMessage(message.id) for message in earlier[1:2]]
 
 
+def add_pair(state, text):
+    return {"messages": ("assistant", text)}
+
+
 # Parallel nodes may return these updates.
 ADDITIONS = [
     lambda state, text: {},
     lambda state, text: {"messages": [AIMessage(text)]},
-    lambda state, text: {"messages": ("assistant", text)},
+    add_pair,
     lambda state, text: {"messages": [*find_objects(state), AIMessage(text)]},
 ]
 UPDATES = [
@@ -213,6 +217,7 @@ class Generator:
         self._ask_human = ask_human
         self._without = without
         self._count = 0
+        self._updates = {}
         self._schema = self._random.choice([Plain, Plain, Model, Record])
         self._change_rate = self._random.choice([0, 0.3, 0.8])
         self._create_message = self._random.choice(MESSAGES)
@@ -266,7 +271,7 @@ class Generator:
     def _create_node(self, key, *, is_parallel, has_siblings=False, route=None):
         """Return a node's function. Siblings share one input, and run at the same time."""
         choose = self._random.choice
-        update = choose(ADDITIONS if has_siblings else UPDATES)
+        update = self._updates[key] = choose(ADDITIONS if has_siblings else UPDATES)
         changes = [
             choose(INDEPENDENT_CHANGES if has_siblings else CHANGES)
             for _ in range(2)
@@ -446,6 +451,8 @@ class Generator:
         builder.add_node(source, self._create_node(prefix + source, is_parallel=False, route=route))
         if route is None:
             builder.add_conditional_edges(source, send, [name])
+            # LangGraph converts a pair twice, so the edge would send a duplicate with another id.
+            shares_messages &= self._updates[prefix + source] is not add_pair
         if self._chance(0.6, "sent subgraphs"):
             node = self._build_graph(f"{prefix}{name}/", 2, is_parallel=True).compile()
         else:

@@ -11,7 +11,7 @@ pytest.register_assert_rewrite("tests.agents.langgraph.generated.trials")
 
 from tests.agents.langgraph.generated import trials  # noqa: E402
 
-FORMER_FAILURES = (29, 51, 1131, 2171)
+FORMER_FAILURES = (29, 51, 1131, 2171, 6089)
 
 
 @pytest.mark.parametrize("seed", trials.list_seeds([*range(10), *FORMER_FAILURES]))
