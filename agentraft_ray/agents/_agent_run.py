@@ -140,6 +140,11 @@ class AgentToolCall:
     mcp: McpTool | None = None
 
     @property
+    def identity(self) -> tuple[bytes, ...]:
+        """The identity of the call's scope."""
+        return b"tool", self.name.encode(), digest_of(self.arguments)
+
+    @property
     def normalized(self) -> dict[str, Any]:
         """The arguments by name, in the form that equal calls share, with their defaults."""
         return {**self.defaults, **by_name(normalize_arguments(self.arguments, self.schema))}
@@ -203,7 +208,6 @@ class AgentRun:
         self.waits_for_outage = options.on_outage == "wait"
         # The Python tools that may appear later, unless a hook renames them.
         self.expected_tools: Collection[str] = ()
-        self._guard = options.guard or Guard()
         self._unmatched = set(options.named_effects)
         self._listed: defaultdict[Scope, set[str]] = defaultdict(set)
         self._auxiliary: set[Scope] = set()
@@ -213,6 +217,11 @@ class AgentRun:
         # An evaluation or experiment changes the results of reads, and performs no effect.
         self._is_experiment = self.journal.execution.interceptor is not None
         self._confirmations = Confirmations(self.journal)
+
+    @functools.cached_property
+    def _guard(self) -> Guard:
+        # A new guard walks the stack, and most checked nodes call no tool.
+        return self.options.guard or Guard()
 
     # --- model calls ---
 
@@ -511,8 +520,8 @@ class AgentRun:
         # A tool that only its annotation makes an effect may be the one that a guard means.
         if not (is_declared or call.is_approved or call.name in self.options.named_effects):
             await self._check_effect_names(call)
-        identity = call.name.encode(), digest_of(call.arguments)
-        scope = self.auxiliary_scope(b"tool", *identity)
+        kind, *identity = call.identity
+        scope = self.auxiliary_scope(kind, *identity)
         work = functools.partial(self._reporting, call, work)
         began = time.perf_counter()
         agent = label(self.find_agent_name())
