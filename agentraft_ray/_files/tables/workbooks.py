@@ -4,6 +4,7 @@ import datetime as dt
 import functools
 import io
 import zipfile
+from collections import defaultdict
 from collections.abc import Iterator
 from itertools import filterfalse, islice
 from typing import Any, NamedTuple
@@ -16,8 +17,10 @@ from agentraft_ray._files.tables.base import (
     is_blank,
     name_cells,
 )
+from agentraft_ray._files.tables.ods_sheets import OdsSheet
 from agentraft_ray._files.tables.stray_cells import check_ods_sheets, check_xlsx_sheet
-from agentraft_ray._files.tables.xlsx_sheets import XlsxSheet
+from agentraft_ray._files.tables.sums import sums_own_column
+from agentraft_ray._files.tables.xlsx_sheets import Position, XlsxSheet
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray.errors import InvalidConfig
 
@@ -32,13 +35,19 @@ LONG_LISTS_SHEET = "long lists (JSON)"
 
 _MAX_BYTES = 256 * 1024**2  # A sheet is read whole.
 _MAX_EXACT_FLOAT = 2**53
+_TOTALS = "must be data, got the totals of other rows. Delete it, or enter its values if it is data."
+_MERGED = (
+    "must have its own cells, got one that is merged with the row above. Split that cell, and "
+    "enter a value in each row."
+)
 
 
 class _Sheet(NamedTuple):
-    """A worksheet of calamine, and its XML if the file is an .xlsx file."""
+    """A worksheet of calamine, its XML in an .xlsx file, and the archive unless the file is .xls."""
 
     cells: Any
     xml: XlsxSheet | None
+    archive: zipfile.ZipFile | None
 
     def rows(self) -> Iterator[list[Any]]:
         """Return the rows from the top of the sheet, which start at its first used column."""
@@ -53,13 +62,50 @@ class _Sheet(NamedTuple):
         header, other = (next(sheet.rows(), [""]) for sheet in (self, results))
         return str(other[0]).startswith(ROW_COLUMN) and other[0] in header and header != other
 
+    def find_unusable_rows(self) -> dict[int, str]:
+        """Return the requirement that each row of totals or of merged cells fails, by its number."""
+        if self.archive is not None and self.xml is None:
+            ods = OdsSheet.read(self.archive, self.cells.name)
+            formulas, merged = iter(ods.formulas.items()), ods.merged_rows
+        else:
+            formulas = self.xml.find_formulas() if self.xml else iter(())
+            merged = [range(top[0] + 2, end[0] + 2) for top, end in self.cells.merged_cell_ranges]
+        # The value of a merged cell may hold for each row, like a name, or once, like an amount.
+        end = self.cells.total_height + 2
+        found = {
+            number: _MERGED for rows in merged for number in range(rows.start, min(rows.stop, end))
+        }
+        return found | {at[0]: _TOTALS for at, text in formulas if sums_own_column(text, at)}
+
+    def find_early_dates(self) -> dict[Position, dt.date | None]:
+        """Return the cells that may be early dates, although calamine returns a time of day."""
+        if self.archive is not None:
+            return self.xml.find_early_dates() if self.xml else {}
+        # calamine has neither the numbers nor the formats of an .xls file, so the column decides.
+        columns = defaultdict[int, dict[int, dt.date | dt.time]](dict)
+        for number, row in enumerate(self.rows(), 1):
+            for column, cell in enumerate(row, 1 + self.cells.start[1]):
+                if isinstance(cell, dt.date | dt.time):
+                    columns[column][number] = cell
+        return {
+            (number, column): None
+            for column, cells in columns.items()
+            if {*cells.values()} == {dt.time()}
+            or any(isinstance(cell, dt.date) for cell in cells.values())
+            for number in cells
+        }
+
 
 def read_workbook(file: TableFile, columns: Columns) -> Records:
     """Yield the records of the only visible table. An empty cell is None."""
     sheet, long_lists = _load(file, columns)
-    rows = _read_rows(sheet, long_lists, file.name)
+    unusable = {} if columns.is_verbatim else sheet.find_unusable_rows()
+    rows = _read_rows(sheet, long_lists, unusable, file.name)
     if (first := next(rows, None)) is None or isinstance(first[1], Unreadable):
-        raise InvalidConfig(f"The first sheet of {file.name} must have a header, got no names.")
+        cause = f" {first[1].reason}" if first else ""
+        raise InvalidConfig(
+            f"The first sheet of {file.name} must have a header, got no names.{cause}"
+        )
     header = ["" if cell is None else str(cell) for cell in first[1]]
     yield from name_cells(rows, header, file.name, columns)
 
@@ -72,7 +118,8 @@ def _load(file: TableFile, columns: Columns) -> tuple[_Sheet, dict[str, str]]:
     def load(name: str) -> _Sheet:
         if (xml := None if archive is None else XlsxSheet.read(archive, name)) is not None:
             check_xlsx_sheet(xml.content, file.name)
-        return _Sheet(book.get_sheet_by_name(name, load_merged_cells=False), xml)
+        has_ranges = archive is None or xml is not None  # calamine has none for an .ods file.
+        return _Sheet(book.get_sheet_by_name(name, load_merged_cells=has_ranges), xml, archive)
 
     try:
         data, archive = _read_file(file)
@@ -83,7 +130,9 @@ def _load(file: TableFile, columns: Columns) -> tuple[_Sheet, dict[str, str]]:
                 if sheet.visible == calamine.SheetVisibleEnum.Visible
                 and sheet.typ == calamine.SheetTypeEnum.WorkSheet
             ]
-            first = load(names[0])
+            # LibreOffice saves a chart sheet as an empty worksheet.
+            while (first := load(names[0])).cells.start is None and names[1:]:
+                del names[0]
             is_export = names[0] == RESULTS_SHEET
             others = [
                 name
@@ -101,6 +150,11 @@ def _load(file: TableFile, columns: Columns) -> tuple[_Sheet, dict[str, str]]:
             f"{file.name} must be a readable workbook, got: {error}. Save it without a password "
             'and without stray cells, or as "CSV UTF-8".'
         ) from error
+    if first.xml and len(first.xml.totals) > 1 and not columns.is_verbatim:
+        raise InvalidConfig(
+            f"The sheet {names[0]!r} of {file.name} must have one table, got "
+            f"{len(first.xml.totals)}. Move the other tables to a hidden sheet."
+        )
     return first, {row[0]: "".join(map(str, row[1:])) for row in list_rows}
 
 
@@ -112,7 +166,7 @@ def _several_sheets_error(table: str, names: list[str]) -> InvalidConfig:
     )
 
 
-def _read_rows(sheet: _Sheet, long_lists: dict[str, str], table: str) -> Records:
+def _read_rows(sheet: _Sheet, long_lists: dict[str, str], unusable: dict[int, str], table: str) -> Records:
     """Yield the cells of the rows that are neither blank nor the declared totals of a table."""
     totals = sheet.xml.totals if sheet.xml else []
     uncalculated = sheet.xml.find_uncalculated() if sheet.xml else {}
@@ -120,11 +174,11 @@ def _read_rows(sheet: _Sheet, long_lists: dict[str, str], table: str) -> Records
         if not any(number in rows and column in columns for rows, columns in totals):
             raise InvalidConfig(
                 f"The formulas of {table} must be calculated, got one that may be outdated in "
-                f"{address}. Open the file in a spreadsheet, recalculate it, and save it with "
-                "automatic calculation."
+                f"{address}. Open the file in a spreadsheet, recalculate it (Ctrl+Shift+F9 in "
+                "LibreOffice), and save it with automatic calculation."
             )
-    # Only a sheet with times of day pays for this pass over its XML.
-    early_dates = functools.cache(lambda: sheet.xml.find_early_dates() if sheet.xml else {})
+    # Only a sheet with times of day pays for this pass over its cells.
+    early_dates = functools.cache(sheet.find_early_dates)
     for number, row in enumerate(sheet.rows(), 1):
         left = 1 + sheet.cells.start[1]
         cells = [_plain_cell(long_lists.get(cell, cell)) for cell in row]
@@ -141,10 +195,14 @@ def _read_rows(sheet: _Sheet, long_lists: dict[str, str], table: str) -> Records
         if None in dates.values():
             reason = (
                 f"Row {number} of {table} has a date before 1900. Enter that date as text. If it "
-                "is a time of day, give its cell a format without a date."
+                "is a time of day, give its cell a format without a date, and save as .xlsx."
             )
             yield number, Unreadable(reason, repr(cells))
-        elif not is_blank(cells):
+        elif is_blank(cells):
+            continue
+        elif number in unusable:
+            yield number, Unreadable(f"Row {number} of {table} {unusable[number]}", repr(cells))
+        else:
             yield number, cells
 
 

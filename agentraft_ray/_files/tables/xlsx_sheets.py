@@ -76,6 +76,12 @@ class XlsxSheet(NamedTuple):
                     found[position] = cell.get("r") or f"row {position[0]}"
         return found
 
+    def find_formulas(self) -> Iterator[tuple[Position, str]]:
+        """Yield the formulas. Of those that a range shares, only the first has a text."""
+        for position, cell in self._cells() if _FORMULA.search(self.content) else ():
+            if formula := cell.findtext("{*}f"):
+                yield position, formula
+
     def find_early_dates(self) -> dict[Position, dt.date | None]:
         """Return the cells before day 1, which calamine may take for times of day.
 
@@ -103,7 +109,7 @@ class XlsxSheet(NamedTuple):
                 number = int(row.get("r", number + 1))
                 column = 0
                 for cell in row:
-                    column = _position(cell.attrib["r"])[1] if "r" in cell.attrib else column + 1
+                    column = parse_address(cell.attrib["r"])[1] if "r" in cell.attrib else column + 1
                     yield (number, column), cell
                 row.clear()
 
@@ -134,15 +140,16 @@ def column_number(letters: str) -> int:
     return sum((ord(letter) - 64) * 26**at for at, letter in enumerate(reversed(letters)))
 
 
-def _position(address: str) -> Position:
+def parse_address(address: str) -> Position:
+    """Return the position of an address such as "D2"."""
     letters = address.rstrip("0123456789")
     return int(address.removeprefix(letters)), column_number(letters[:3])
 
 
 def _total_cells(table: ET.Element) -> tuple[range, range]:
     corners = table.attrib["ref"].split(":")
-    _, left = _position(corners[0])
-    bottom, right = _position(corners[-1])
+    _, left = parse_address(corners[0])
+    bottom, right = parse_address(corners[-1])
     count = int(table.get("totalsRowCount", 0))
     return range(bottom + 1 - count, bottom + 1), range(left, right + 1)
 
