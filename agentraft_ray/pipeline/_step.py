@@ -431,6 +431,14 @@ class Step:
         return {key: by_function.get(node.block[0].fn, node) for key, node in nodes.items()}
 
     @property
+    def _acting_nodes(self) -> list[str]:
+        """The nodes, as "step/node", whose actions are no effects, so nothing can stop them."""
+        marks = getattr(self.fn, "__dict__", {})
+        while "acting_nodes" not in marks and "recorded_function" in marks:  # As in `edits`.
+            marks = getattr(marks["recorded_function"], "__dict__", {})
+        return [f"{self.name}/{node}" for node in marks.get("acting_nodes", ())]
+
+    @property
     def _is_node(self) -> bool:
         """Whether the step runs one checked node of a graph."""
         return "is_node" in getattr(self.fn, "__dict__", {})

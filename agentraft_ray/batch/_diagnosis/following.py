@@ -21,7 +21,7 @@ from agentraft_ray._values.comparison import is_same_value
 from agentraft_ray.batch._diagnosis.findings import NO_TASK, StepFinding
 from agentraft_ray.batch._diagnosis.prober import ProbeCall, Prober, ProbeReply
 from agentraft_ray.batch._diagnosis.stored_rows import StoredRow, read_updates
-from agentraft_ray.batch._diagnosis.subjects import can_run_alone, list_acting_nodes
+from agentraft_ray.batch._diagnosis.subjects import can_run_alone
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline._placeholders import value_of
 
@@ -53,7 +53,7 @@ async def follow(prober: Prober, findings: Sequence[StepFinding]) -> None:
     suspects = [
         finding
         for finding in findings
-        if finding.is_suspect and not list_acting_nodes(steps[finding.subject.position])
+        if finding.is_suspect and not steps[finding.subject.position]._acting_nodes
     ]
     for limit in (_FIRST_FOLLOWED, MAX_FOLLOWED):
         changes = {

@@ -32,7 +32,6 @@ from agentraft_ray.batch._diagnosis.subjects import (
     Models,
     Subject,
     find_subjects,
-    list_acting_nodes,
     protect,
 )
 from agentraft_ray.batch._quality.comparer import compare_batches
@@ -140,7 +139,7 @@ class BatchDiagnosis:
                 f"with sample={self.sample}."
             )
         steps = coordinator.compiled.pipeline.block
-        acting = [f"{step.name}/{node}" for step in steps for node in list_acting_nodes(step)]
+        acting = [node for step in steps for node in step._acting_nodes]
         if acting and self.sample:
             raise InvalidConfig(
                 f"A confirmation must have no Node(acts=True), got {', '.join(acting)}. Its "

@@ -32,7 +32,6 @@ __all__ = [
     "can_run_alone",
     "find_subjects",
     "is_same_model",
-    "list_acting_nodes",
     "protect",
 ]
 
@@ -134,11 +133,6 @@ def is_same_model(first: str, second: str) -> bool:
 def can_run_alone(step: Step) -> bool:
     """Return True if a probe can call a step's function in an ordinary worker."""
     return not (step.isolate or ray_options_of(step) or step._nodes or step._first_stages)
-
-
-def list_acting_nodes(step: Step) -> list[str]:
-    """Return the nodes of a step's graph whose actions are no effects, so nothing can stop them."""
-    return vars(step.fn)["acting_nodes"] if step._nodes else []
 
 
 async def find_subjects(

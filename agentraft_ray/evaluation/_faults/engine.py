@@ -65,7 +65,7 @@ from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.coordinator._wrap import ClusterPort, wrap
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.evaluation._faults.fault import Fault
-from agentraft_ray.evaluation._faults.injection import Safety
+from agentraft_ray.evaluation._faults.injection import Safety, describe_acting_nodes
 from agentraft_ray.evaluation._faults.library import FAULTS, OPTIONAL_FAULTS
 from agentraft_ray.evaluation._faults.real_errors import WrongOutput
 from agentraft_ray.evaluation._faults.report import EvaluationReport
@@ -634,6 +634,8 @@ class _Driver:
         confirm = self._campaign.confirm
         tools = set[str]()
         if experiment.mode == "full" or has_tasks or experiment.unprotected:
+            if problem := describe_acting_nodes(self._compiled.pipeline):
+                raise InvalidConfig(problem)
             steps = self._compiled.pipeline.block
             tools = stored.tools.union(*(getattr(it.fn, "undeclared_tools", ()) for it in steps))
             tools = tools.difference(self._allowed or (), experiment.safety.stubs)

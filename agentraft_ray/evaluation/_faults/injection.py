@@ -53,7 +53,14 @@ from agentraft_ray.pipeline import Pipeline, Step, StepContext, Vote
 from agentraft_ray.pipeline._prompt import may_abstain
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["Injection", "Safety", "TrialInterceptor", "replace_in_record", "without_verifiers"]
+__all__ = [
+    "Injection",
+    "Safety",
+    "TrialInterceptor",
+    "describe_acting_nodes",
+    "replace_in_record",
+    "without_verifiers",
+]
 
 # How often a call fails in an injected outage. A whole step fails only once, because the run then
 # waits for a second or more.
@@ -129,7 +136,7 @@ class TrialInterceptor:
         tools: The tools that have run.
         stubs: The effects and stubbed tools that were called.
         verdicts: With `stops_at_guard`, the verdicts that can block the effect.
-        invalid_stub: Why a stub could not be used, or "". The run has then failed.
+        config_error: Why a stub or a child run could not be used, or "". The run has then failed.
         replayed: The recorded cost of the work that was replaced.
         skipped_cost: The recorded cost of the step whose output is replaced.
         pid: The process in which the run is in progress, or None once it has ended.
@@ -161,7 +168,7 @@ class TrialInterceptor:
         self.tools: set[str] = set()
         self.stubs: set[str] = set()
         self.verdicts: list[RuleVerdict] | None = None
-        self.invalid_stub = ""
+        self.config_error = ""
         self.replayed = FREE
         self.skipped_cost = FREE
         self.pid: int | None = os.getpid()
@@ -416,6 +423,9 @@ class TrialInterceptor:
 
     def child(self, pipeline: Pipeline) -> Pipeline:
         """Return the pipeline to use for a child run in this trial."""
+        if problem := describe_acting_nodes(pipeline):
+            self.config_error = problem
+            self._is_stopped = True  # `output` then ends the child before its first step.
         if self.verifies:
             return pipeline
         if pipeline not in _unverified:
@@ -571,7 +581,7 @@ class TrialInterceptor:
 
         If the error were raised in the step instead, it would count as a detected fault.
         """
-        self.invalid_stub = message
+        self.config_error = message
         await self._stop(call)
 
 
@@ -637,6 +647,15 @@ def replace_in_record(site: Site, record: Any, before: Any, after: Any) -> Any:
             if isinstance(item, (dict, list)):
                 containers.append(item)
     return NOT_APPLICABLE
+
+
+def describe_acting_nodes(pipeline: Pipeline) -> str:
+    """Return the error for a pipeline whose nodes would really act in each trial, or ""."""
+    nodes = ", ".join(node for step in pipeline.block for node in step._acting_nodes)
+    return nodes and (
+        f"An evaluation must have no Node(acts=True), got {nodes}. Its actions would happen in "
+        'every trial. Make them effects, and write acts="declared".'
+    )
 
 
 def without_verifiers(pipeline: Pipeline) -> Pipeline:

@@ -393,8 +393,8 @@ class _Work:
         self._result.coverage.tools |= run.interceptor.tools
         self._result.coverage.stubs |= run.interceptor.stubs
         self._result.undeclared |= run.interceptor.undeclared
-        if run.interceptor.invalid_stub:
-            raise InvalidConfig(run.interceptor.invalid_stub)
+        if run.interceptor.config_error:
+            raise InvalidConfig(run.interceptor.config_error)
         if run.interceptor.undeclared:
             raise InvalidConfig(unconfirmed_text(run.interceptor.undeclared))
         return run

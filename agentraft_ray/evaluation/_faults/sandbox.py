@@ -94,7 +94,7 @@ def _is_outside_trial(_: logging.LogRecord) -> bool:
     """Return False for a log record to suppress, because a trial is expected to cause it."""
     interceptor = current_interceptor.get()
     return not isinstance(interceptor, TrialInterceptor) or not (
-        interceptor.is_quiet or interceptor.undeclared or interceptor.invalid_stub
+        interceptor.is_quiet or interceptor.undeclared or interceptor.config_error
     )
 
 

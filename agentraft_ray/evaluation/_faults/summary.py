@@ -477,7 +477,7 @@ def _missing_checks(nodes: Sequence[NodeResult]) -> dict[str, str]:
 
 def _entry_of_checks(node: NodeResult) -> str:
     function = "check_" + re.sub(r"\W+", "_", node.node)
-    value = f"Node({function}, acts=True)" if node.acts else function
+    value = f'Node({function}, acts="declared")' if node.acts else function
     return f"{json.dumps(node.node, ensure_ascii=False)}: {value}"
 
 

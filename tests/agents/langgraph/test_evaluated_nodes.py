@@ -3,6 +3,7 @@
 import json
 import operator
 from collections.abc import AsyncIterator, Callable
+from pathlib import Path
 from typing import Annotated, Any, TypedDict
 
 import pytest
@@ -15,8 +16,18 @@ from langgraph.types import Command, Send
 from openai import AsyncOpenAI
 from pydantic import BaseModel
 
-from agentraft_ray import Guard, OutputRejected, RulesVerifier, Step, StepContext, Task
-from agentraft_ray.agents import current_step, langgraph
+from agentraft_ray import (
+    Folder,
+    Guard,
+    OutputRejected,
+    RulesVerifier,
+    Step,
+    StepContext,
+    Task,
+    edits,
+)
+from agentraft_ray.agents import Node, current_step, langgraph
+from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation import EvaluationReport, Fault, evaluate
 from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 
@@ -259,8 +270,39 @@ async def test_line_for_a_node_that_acts(model: Model) -> None:
     faults = ["changed_number", "wrong_argument"]
     report = await evaluate_step(langgraph(graph, "", start, output="reply"), faults=faults)
     assert report.summary.missing_checks == {
-        "desk": 'checks={"refund": Node(check_refund, acts=True)}'
+        "desk": 'checks={"refund": Node(check_refund, acts="declared")}'
     }
+    checks = {"refund": Node(acts="declared")}
+    await evaluate_step(langgraph(graph, "", start, output="reply", checks=checks), faults=faults)
+
+
+@pytest.mark.parametrize("confirm", [False, True])
+@pytest.mark.parametrize("place", ["step", "edits", "child"])
+async def test_node_that_acts_directly_never_runs(
+    place: str, confirm: bool, tmp_path: Path
+) -> None:
+    payments = []
+
+    async def pay(state: State) -> State:
+        payments.append(state["text"])
+        return {"reply": "We have paid 120 EUR."}
+
+    graph = StateGraph(State).add_node(pay).add_edge(START, "pay").compile()
+    function: Any = langgraph(graph, "", start, output="reply", checks={"pay": Node(acts=True)})
+    child = Step("desk", function)
+
+    async def parent(ctx: StepContext) -> Any:
+        return await ctx.run(child, Task("Refund 120 EUR"))
+
+    step = Step("desk", {"step": function, "edits": edits(function), "child": parent}[place])
+    task = Task("Refund 120 EUR", {"repo": Folder(tmp_path)} if place == "edits" else {})
+    try:
+        report = await evaluate(step, [task], faults=["changed_number"], confirm=confirm)
+        problem = report.evaluation.clean_runs[0].skipped
+    except InvalidConfig as error:
+        problem = str(error)
+    assert payments == []
+    assert "no Node(acts=True), got desk/pay" in problem
 
 
 async def test_faults_change_no_route_and_no_metadata() -> None:
