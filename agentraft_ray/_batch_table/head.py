@@ -147,7 +147,7 @@ class Head(Counters):
         version: The id of the `PipelineVersion` that last ran the batch.
         code: The digest of the code that last ran the batch.
         mixed_version: The version that the user has allowed to run beside stale rows.
-        unchecked: The rows whose corrections from an audit wait for a process with the pipeline.
+        unchecked: The rows whose values from an audit wait for a process with the pipeline.
         disputed: The number of rows that have disputed each text field.
         disputed_since: The value of `ended` when that count began.
         renames: How often a row has received a new id.

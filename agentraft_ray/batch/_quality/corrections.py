@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._batch_table.entry import Entry
 from agentraft_ray._batch_table.head import Head
-from agentraft_ray._batch_table.right_answers import OwnOutput
+from agentraft_ray._batch_table.right_answers import LAST_STEP, OwnOutput
 from agentraft_ray._batch_table.table import BatchTable, Transaction
 from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline
 from agentraft_ray._core.log.edits import edit_json
@@ -24,6 +24,11 @@ from agentraft_ray._util.identity import is_batch_run
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray.batch._quality.grading import Grader
+from agentraft_ray.batch._quality.label_values import (
+    list_unchecked,
+    withdraw_invalid_values,
+    without_values,
+)
 from agentraft_ray.batch._quality.own_outputs import is_untouched
 from agentraft_ray.batch._rows.outcomes import (
     CORRECTION_PENDING,
@@ -32,7 +37,6 @@ from agentraft_ray.batch._rows.outcomes import (
     read_output,
     refresh,
 )
-from agentraft_ray.batch._rows.right_answers import without_value
 from agentraft_ray.client import Client, Decision
 from agentraft_ray.client._corrections import correction
 from agentraft_ray.client._decisions import RunDecisions, deliver, send_decision
@@ -72,10 +76,6 @@ async def send_label(
         InvalidConfig: The value does not fit the step's type.
         AgentRaftError: The row is being run again.
     """
-
-    async def list_row(transaction: Transaction) -> None:
-        transaction.head.unchecked |= {entry.position}
-
     if (await table.head()).collected is not None:  # The result has shipped, so it stays.
         return
     async with _updating_row(client, table.run_id(entry)):
@@ -89,7 +89,7 @@ async def send_label(
             return
         await _amend(client, run, made)
     if is_unchecked_correction(made[-1]):
-        await table.transact(list_row)
+        await list_unchecked(table, entry.position)
 
 
 def _changes_nothing(run: RunDecisions, made: list[HumanDecision]) -> bool:
@@ -185,7 +185,7 @@ def _label_without_log(label: HumanDecision, _: Head, entry: Entry) -> Entry:
 
 
 async def apply_unchecked(client: Client, table: BatchTable, compiled: CompiledPipeline) -> None:
-    """Apply the corrections that auditors have entered in a process without the pipeline."""
+    """Check and apply the values that auditors have entered in a process without the pipeline."""
 
     async def unlist(position: int, transaction: Transaction) -> None:
         if (await table.entries([position]))[0].cause_kind != CORRECTION_PENDING:
@@ -199,12 +199,13 @@ async def apply_unchecked(client: Client, table: BatchTable, compiled: CompiledP
                 made, invalid = await _check_corrections(client, run, compiled)
                 # The values go first, because only a pending correction is checked after a kill.
                 if invalid:
-                    await table.update(position, partial(_without_values, invalid))
+                    await table.update(position, partial(without_values, invalid, LAST_STEP))
                 for decision in made:
                     await _amend(client, run, [decision])
             if invalid:
                 [entry] = await table.entries([position])
                 await (await Grader.of(client, table, compiled)).grade_row(entry)
+        await withdraw_invalid_values(client, table, position, compiled)
         await table.transact(partial(unlist, position))
 
 
@@ -227,12 +228,6 @@ async def _check_corrections(
                 await payload_data(client.logs, state.run_id, entered.output, result.position)
             )
     return made, invalid
-
-
-def _without_values(invalid: list[bytes], _: Head, entry: Entry) -> Entry:
-    """Return a row whose right answer is none of the values. Its outputs keep their labels."""
-    answer = entry.right_answer()
-    return without_value(entry) if answer is not None and answer.value in invalid else entry
 
 
 @contextlib.asynccontextmanager

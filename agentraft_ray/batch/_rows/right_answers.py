@@ -61,11 +61,11 @@ def with_reviewed(entry: Entry, value: bytes, at: float) -> Entry:
     return add_label(entry, value, {}, source="review", at=at)
 
 
-def without_value(entry: Entry) -> Entry:
-    """Return a row without the value that a human has entered for its last step."""
-    supplied = _get_supplied(entry, LAST_STEP, entry.content)
+def without_value(entry: Entry, step: str) -> Entry:
+    """Return a row without the value that a human has entered for a step."""
+    supplied = _get_supplied(entry, step, entry.content)
     human = supplied.human and supplied.human.with_value(None)
-    return _with_supplied(entry, LAST_STEP, replace(supplied, human=human))
+    return _with_supplied(entry, step, replace(supplied, human=human))
 
 
 def add_label(

@@ -16,12 +16,9 @@ from agentraft_ray._batch_table.experiments import read_experiments
 from agentraft_ray._batch_table.head import Head
 from agentraft_ray._batch_table.right_answers import AnswerSource
 from agentraft_ray._batch_table.table import BatchTable
-from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline
 from agentraft_ray._core.compiler.versions import short_digest
 from agentraft_ray._core.log.commands import MAX_BY_CHARS
-from agentraft_ray._core.log.edits import edit_json, typed_edit
 from agentraft_ray._core.log.sanitize import plain_text
-from agentraft_ray._core.protocol.data.command_types import Edit
 from agentraft_ray._core.protocol.state.impact import BY_HUMAN
 from agentraft_ray._util.identity import is_experiment
 from agentraft_ray._util.intervals import Proportion, excess_p_value
@@ -31,6 +28,7 @@ from agentraft_ray._values.shapes import Shape
 from agentraft_ray.batch._quality.answers import Compare
 from agentraft_ray.batch._quality.corrections import send_label
 from agentraft_ray.batch._quality.grading import Grader
+from agentraft_ray.batch._quality.label_values import find_value_problem, list_unchecked
 from agentraft_ray.batch._quality.pairs import PairReader
 from agentraft_ray.batch._quality.trained_rows import (
     TrainedRows,
@@ -301,9 +299,14 @@ class Audit:
         try:
             sample, row = await self._row_to_label(run_id, labeller)
             entered = None if label else _encoded_value(value, fields, row)
-            if entered and self._grader.compiled:
-                _check_type(entered, row, self._grader.compiled)
+            compiled = self._grader.compiled
+            if entered and compiled:
+                shown = row.outputs[row.shown]
+                if problem := find_value_problem(entered, shown, row.step, compiled):
+                    raise InvalidConfig(f"run {row.run_id} was not labelled: {problem}")
             await self._label(sample, row, label, entered, labeller)
+            if entered and not compiled:
+                await list_unchecked(self._table, row.position)
         finally:
             await claim_item(logs, f"label {run_id}", repr(labeller), release=True)
 
@@ -600,25 +603,6 @@ def _encoded_value(value: Any, fields: Mapping[str, Any] | None, row: AuditRow) 
     if fields:
         return encode_output(Draft(shown, (), Shape.decode(row.shape)).with_answers(fields))
     return entered_value(value, shown)
-
-
-def _check_type(value: bytes, row: AuditRow, compiled: CompiledPipeline) -> None:
-    """Raise InvalidConfig if a value fails its step's type, even if it corrects no result."""
-    plan = compiled.plan
-    index = plan.index_of(row.step) if row.step else plan.size - 1
-    shown = row.outputs[row.shown]
-    # A value of another kind, such as the number in a text, is compared by the step's key.
-    if index is None or type(decode_output(value)) is not type(decode_output(shown)):
-        return
-    declared = compiled.output_types[index % plan.width]
-
-    def find_problem(data: bytes) -> str:
-        edit = Edit("", "", text=edit_json(decode_output(data)), shown=shown)
-        return typed_edit(edit, declared, compiled.limits.max_payload_bytes).problem
-
-    # If the shown output fails too, the step may have had another type when the row ran.
-    if (problem := find_problem(value)) and not find_problem(shown):
-        raise InvalidConfig(f"run {row.run_id} was not labelled: {problem}")
 
 
 def _labelled_prefix(rows: list[AuditRow]) -> list[AuditRow]:

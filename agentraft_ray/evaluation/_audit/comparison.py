@@ -31,6 +31,7 @@ from agentraft_ray.batch._quality.comparer import (
 from agentraft_ray.batch._quality.comparison import BatchComparison
 from agentraft_ray.batch._quality.corrections import send_label
 from agentraft_ray.batch._quality.grading import Grader
+from agentraft_ray.batch._quality.label_values import find_value_problem, list_unchecked
 from agentraft_ray.batch._quality.pairs import Pair, PairReader, Side
 from agentraft_ray.batch._rows.right_answers import add_label
 from agentraft_ray.client._client import Client
@@ -233,6 +234,11 @@ class ComparisonAudit:
         pair = await self._shown_pair(reader, await self._drawn_pair(reader, draw, row_id), row_id)
         if choice is None:
             right, marks = await _judged_by_value(reader, pair, value)
+            shown = pair.old.own.data or pair.new.own.data
+            if right and shown and self._compiled:
+                problem = find_value_problem(right, shown, pair.old.step, self._compiled)
+                if problem:
+                    raise InvalidConfig(f"row {row_id!r} was not labelled: {problem}")
         else:
             right, marks = _judged_by_choice(_shuffle_sides(draw, pair), choice)
         # The effects of such a side may be right, but its output is no answer for a real run.
@@ -251,6 +257,8 @@ class ComparisonAudit:
             # `_store` would keep an output that is marked as right.
             new = pair.new._replace(own=OwnOutput("unknown")) if lacks_receipt else pair.new
             await self._store(reader.new, reader.new_head, new, label, author)
+            if choice is None and self._compiled is None:
+                await list_unchecked(reader.old, pair.old.entry.position)
         finally:
             await claim_item(logs, item, holder, release=True)
 

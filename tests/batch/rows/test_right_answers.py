@@ -1,17 +1,22 @@
 """A row has one right answer, whoever has supplied it."""
 
+import contextlib
 from dataclasses import dataclass
 from typing import Any, Literal
 
 import pytest
+from pydantic import BaseModel, Field
 
-from agentraft_ray import Step, StepContext, Vote, wrap
+from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, StepContext, Vote, wrap
 from agentraft_ray._batch_table.entry import Entry
-from agentraft_ray._values.codec import encode_output
+from agentraft_ray._batch_table.right_answers import LAST_STEP
+from agentraft_ray._batch_table.table import BatchTable
+from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.batch import AnswerCounts, AsyncBatch
 from agentraft_ray.batch._quality import corrections
 from agentraft_ray.batch._rows.right_answers import add_label, digest_output
-from agentraft_ray.evaluation import Audit
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation import Audit, ComparisonAudit
 from tests.batch.versions import Desk, enter_teams, team
 from tests.support.expiry import delete_finished
 
@@ -247,6 +252,53 @@ async def test_invalid_value_of_an_auditor_without_the_pipeline_replaces_no_resu
         [row] = await batch.rows()
     assert (row.output, row.cause) == (7, "LabelledWrong:count")
     assert "The value is invalid" in row.reason
+
+
+class Receipt(BaseModel):
+    total: int = Field(gt=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("total", [120, -120])
+@pytest.mark.parametrize("has_pipeline", [False, True])
+@pytest.mark.parametrize("is_comparison", [False, True])
+@pytest.mark.parametrize("place", ["waiting", "expired", "earlier"])
+async def test_invalid_value_that_corrects_no_result_is_no_right_answer(
+    place: str, is_comparison: bool, has_pipeline: bool, total: int
+) -> None:
+    store = InMemoryCheckpointStore()
+
+    def build(version: int) -> Any:
+        def read(ctx: StepContext) -> Receipt:
+            return Receipt(total=version)
+
+        steps = [Step("read", read, version=str(version), needs_approval=place != "expired")]
+        steps += [Step("book", lambda _: "Booked.")] * (place == "earlier")
+        return wrap(Pipeline(steps), store=store)
+
+    async with build(1) as old, build(2) as new:
+        settings = {"name": "b", "id_column": "id", "goal": "Read"}
+        batch = old.batch([{"id": 1}], **settings).aio
+        await batch.run()
+        [row] = await batch.rows()
+        if place == "earlier":
+            await old.accept(row.run_id, "read", *[Receipt(total=3)] * is_comparison)
+            await batch.run()
+        audit: Any
+        if is_comparison:
+            name = (await new.batch([{"id": 1}], **settings).aio.experiment()).new.name
+            await (audit := ComparisonAudit(old if has_pipeline else old.client, "b", name)).draw(1)
+        else:
+            await (audit := Audit(old if has_pipeline else old.client, "b")).draw(step="read")
+        if place == "expired":
+            await delete_finished(store)
+        with contextlib.suppress(InvalidConfig):
+            await audit.label(row.id if is_comparison else row.run_id, value={"total": total})
+        await batch.run()
+        [entry] = await BatchTable(old.client.logs, "b").entries([0])
+    answer = entry.right_answer("read" if place == "earlier" else LAST_STEP)
+    value = answer and answer.value and decode_output(answer.value)
+    assert value == ({"total": total} if total > 0 else None)
 
 
 @pytest.mark.parametrize("is_amended", [False, True])
