@@ -27,6 +27,7 @@ from agentraft_ray._cli.transcript import highlight_ranges, print_transcript, pr
 from agentraft_ray._core.protocol.data.waits import abbreviate, describe_waits
 from agentraft_ray._core.protocol.state.nodes import find_latest_visit, node_key
 from agentraft_ray._util.display import format_count, price_text
+from agentraft_ray._util.verdicts import join_remarks
 from agentraft_ray.client import RunFilter
 from agentraft_ray.client._summaries import STATUSES, listed_runs, parse_statuses
 
@@ -375,7 +376,9 @@ def event_line(event: Event) -> str:
     }.get(kind, f"{kind} {event.detail}".rstrip())
     more = ""
     if kind in {"step_committed", "step_failed", "step_waiting"}:
-        more = _remarks(verdict.reasoning, verdict.hint) if verdict is not None else event.detail
+        more = (
+            join_remarks(verdict.reasoning, verdict.hint) if verdict is not None else event.detail
+        )
     return f"{_time(event.at)}  {_MARKS.get(kind, '·')} {about} {description}".rstrip() + (
         f"  {more}" if more else ""
     )
@@ -633,11 +636,7 @@ def _verdict(verdict: VerdictView) -> str:
     summary = (
         f"{verdict.verifier}: {verdict.error_type if verdict.kind == 'reject' else verdict.kind}"
     )
-    return "  ".join(filter(None, [summary, _remarks(verdict.reasoning, verdict.hint)]))
-
-
-def _remarks(reasoning: str, hint: str | None) -> str:
-    return "; ".join(filter(None, [reasoning, "" if hint and hint in reasoning else hint]))
+    return "  ".join(filter(None, [summary, join_remarks(verdict.reasoning, verdict.hint)]))
 
 
 def _entry_line(entry: EntryView) -> str:

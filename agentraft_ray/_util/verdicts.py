@@ -26,6 +26,7 @@ __all__ = [
     "describe_findings",
     "finding_for_model",
     "finding_id",
+    "join_remarks",
     "merge_verdicts",
     "plain_answer",
     "plain_name",
@@ -139,6 +140,13 @@ def with_findings(
 def finding_for_model(verdict: VerificationResult) -> str:
     """Return a verdict's reasoning for a message that a model may read."""
     return verdict.reasoning if verdict.is_retryable else "The verifier doubts it."
+
+
+def join_remarks(reasoning: str, hint: str | None, separator: str = "; ") -> str:
+    """Return a verdict's reasoning and hint, or only the one that contains the other."""
+    if not hint or hint in reasoning:
+        return reasoning
+    return hint if reasoning in hint else f"{reasoning}{separator}{hint}"
 
 
 def describe_findings(verdict: VerificationResult) -> str:

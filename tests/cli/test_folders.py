@@ -104,3 +104,15 @@ def test_bad_input_is_a_usage_error(agentraft: Call, shop: Path) -> None:
     memo = ("run", "memo", "--goal", "rollbacks", "--id", "no-folder")
     assert "returns a Folder" in agentraft(*memo, "--apply", shop, code=2).err
     assert "needs a Folder" in agentraft("show", "no-folder", "--diff", code=2).err
+
+
+def test_failed_command_is_named_once(agentraft: Call, project: Path, shop: Path) -> None:
+    (project / "checking.py").write_text(
+        f"{PIPELINES}\nfrom agentraft_ray.verifier import CommandVerifier\n"
+        'check = CommandVerifier(["sh", "-c", "echo FAIL a; false"], sandbox=False)\n'
+        'checked = Step("fix", edits(fix), verifier=check, max_retries=0)\n'
+    )
+    options = ("--goal", "Repair", "--folder", f"repo={shop}", "--id", "checked")
+    ran = agentraft("run", "checking:checked", *options, code=1)
+    printed = ran.out + ran.err + agentraft("show", "checked").out
+    assert max(line.count("exited with 1.") for line in printed.splitlines()) == 1

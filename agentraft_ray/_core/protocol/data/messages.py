@@ -40,6 +40,7 @@ from agentraft_ray._core.protocol.data.values import (
 from agentraft_ray._core.protocol.data.waits import Wait
 from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray._util.outages import Outage
+from agentraft_ray._util.verdicts import join_remarks
 from agentraft_ray.taxonomy import (
     FREE,
     Allowance,
@@ -719,7 +720,7 @@ class Finding(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def text(self) -> str:
         """The reasoning and the hint, for a human."""
-        return f"{self.reasoning} {'' if self.hint in self.reasoning else self.hint}".strip()
+        return join_remarks(self.reasoning, self.hint, " ").strip()
 
     @property
     def verdict(self) -> VerificationResult:

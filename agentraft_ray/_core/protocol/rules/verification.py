@@ -55,6 +55,7 @@ from agentraft_ray._util.verdicts import (
     COULD_NOT_RUN,
     describe_findings,
     finding_id,
+    join_remarks,
     plain_name,
     with_findings,
 )
@@ -1046,5 +1047,5 @@ def _undecided_reason(run: Run, certificate: Certificate) -> str:
         remarks_text = finding
     else:
         summary = "the verifier abstained"
-        remarks_text = "; ".join(filter(None, [remarks.reasoning, remarks.hint]))
+        remarks_text = join_remarks(remarks.reasoning, remarks.hint)
     return ": ".join(filter(None, [summary, remarks_text]))[:_MAX_DETAIL_CHARS]
