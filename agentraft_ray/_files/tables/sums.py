@@ -24,7 +24,7 @@ def sums_own_column(formula: str, position: Position) -> bool:
     if _ODS_TABLE_TOTAL.fullmatch(formula):
         return True
     formula = _ODS_REFERENCE.sub(r"\1\2\3", formula)
-    if not _SUM.fullmatch(formula) or len(re.findall(_ADDRESS, formula)) < 2:  # noqa: PLR2004
+    if not _SUM.fullmatch(formula) or len(re.findall(_ADDRESS, formula)) < 2:
         return False
     row, column = position
     for first, last in _REFERENCE.findall(formula):

@@ -35,7 +35,9 @@ LONG_LISTS_SHEET = "long lists (JSON)"
 
 _MAX_BYTES = 256 * 1024**2  # A sheet is read whole.
 _MAX_EXACT_FLOAT = 2**53
-_TOTALS = "must be data, got the totals of other rows. Delete it, or enter its values if it is data."
+_TOTALS = (
+    "must be data, got the totals of other rows. Delete it, or enter its values if it is data."
+)
 _MERGED = (
     "must have its own cells, got one that is merged with the row above. Split that cell, and "
     "enter a value in each row."
@@ -43,7 +45,7 @@ _MERGED = (
 
 
 class _Sheet(NamedTuple):
-    """A worksheet of calamine, its XML in an .xlsx file, and the archive unless the file is .xls."""
+    """A worksheet of calamine, its XML in an .xlsx file, and the archive, which .xls lacks."""
 
     cells: Any
     xml: XlsxSheet | None
@@ -63,7 +65,7 @@ class _Sheet(NamedTuple):
         return str(other[0]).startswith(ROW_COLUMN) and other[0] in header and header != other
 
     def find_unusable_rows(self) -> dict[int, str]:
-        """Return the requirement that each row of totals or of merged cells fails, by its number."""
+        """Return why each row of totals or below a merged cell fails, by its number."""
         if self.archive is not None and self.xml is None:
             ods = OdsSheet.read(self.archive, self.cells.name)
             formulas, merged = iter(ods.formulas.items()), ods.merged_rows
@@ -166,7 +168,9 @@ def _several_sheets_error(table: str, names: list[str]) -> InvalidConfig:
     )
 
 
-def _read_rows(sheet: _Sheet, long_lists: dict[str, str], unusable: dict[int, str], table: str) -> Records:
+def _read_rows(
+    sheet: _Sheet, long_lists: dict[str, str], unusable: dict[int, str], table: str
+) -> Records:
     """Yield the cells of the rows that are neither blank nor the declared totals of a table."""
     totals = sheet.xml.totals if sheet.xml else []
     uncalculated = sheet.xml.find_uncalculated() if sheet.xml else {}

@@ -109,7 +109,9 @@ class XlsxSheet(NamedTuple):
                 number = int(row.get("r", number + 1))
                 column = 0
                 for cell in row:
-                    column = parse_address(cell.attrib["r"])[1] if "r" in cell.attrib else column + 1
+                    column = (
+                        parse_address(cell.attrib["r"])[1] if "r" in cell.attrib else column + 1
+                    )
                     yield (number, column), cell
                 row.clear()
 
