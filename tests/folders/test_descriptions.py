@@ -9,6 +9,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from agentraft_ray import Folder, Step, StepContext, Vote, edits, wrap
+from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing import interrupt_at_call
 from tests.folders.test_capture import committed
 from tests.folders.trees import append, edited, git, job, needs_git, output_of, write
@@ -82,3 +83,18 @@ def test_git_applies_the_exported_diff(tmp_path: Path, suffix: str) -> None:
     assert row["description"] == "Pass 2."
     git(root, "apply", stdin=row["diff"].encode())
     assert {name: (root / name).read_bytes() for name in files} == files
+
+
+def test_csv_file_never_has_an_escaped_diff(shop: Path, tmp_path: Path) -> None:
+    calls = []
+    step = Step("fix", edits(lambda ctx: calls.append(write(ctx.workdir, {"price.txt": "120"}))))
+    file = tmp_path / "out.csv"
+    with wrap(step, store="memory") as coordinator:
+        batch = coordinator.batch([{"repo": Folder(shop)}], name="fixes", goal="Edit")
+        with pytest.raises(InvalidConfig, match=r"\.jsonl"):
+            batch.run(output=file)
+        assert not calls
+        batch.run()
+        with pytest.raises(InvalidConfig, match="escape_formulas=False"):
+            batch.export(file)
+    assert not file.exists()

@@ -23,6 +23,7 @@ from agentraft_ray._files.tables.delimited import csv_line, mark_as_utf8
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.ray_jobs import require_permanent
 from agentraft_ray._values.instances import json_value
+from agentraft_ray.batch._columns.column_types import ColumnType
 from agentraft_ray.batch._columns.schema import Record, concat_tables
 from agentraft_ray.batch._exporting.result_table import ResultTable
 from agentraft_ray.batch._reading.input_files import matches_glob
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Exporter",
     "check_destination",
+    "check_escapable",
     "input_urls",
     "is_workbook",
     "list_replaced_names",
@@ -106,6 +108,23 @@ def check_destination(destination: str | os.PathLike[str], inputs: Iterable[str]
     if is_workbook(destination):
         require_extra("Exporting a batch to Excel", "excel")
     require_permanent("The output", open_location(destination).url)
+
+
+def check_escapable(destination: str | os.PathLike[str], columns: Mapping[str, str]) -> None:
+    """Raise InvalidConfig if the escapes of a CSV file would damage the diffs of folders.
+
+    The lines of a diff start like formulas, so no cell is both a valid patch and safe to open.
+    """
+    record = ColumnType("record", {name: ColumnType.parse(it) for name, it in columns.items()})
+    paths = {path for path, _ in record.columns()}
+    has_diff = any(path[-1] == "diff" and (*path[:-1], "description") in paths for path in paths)
+    if has_diff and _suffix(destination) == ".csv":
+        raise InvalidConfig(
+            "The output for a folder's diff must be a .jsonl, .parquet or .xlsx file, got "
+            f"{os.fspath(destination)!r}. Git cannot apply a diff that is escaped for "
+            "spreadsheets. For a CSV file that only programs read, export with "
+            "escape_formulas=False (--no-escape-formulas)."
+        )
 
 
 def split_destination(destination: str | os.PathLike[str]) -> tuple[Location, str]:

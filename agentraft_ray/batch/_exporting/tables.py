@@ -14,9 +14,14 @@ from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.display import format_count
 from agentraft_ray.batch._columns.arrow_views import rows_at
 from agentraft_ray.batch._columns.output_columns import columns_in_use
-from agentraft_ray.batch._columns.schema import ResultColumns, arrow
+from agentraft_ray.batch._columns.schema import ResultColumns, arrow, merge_columns
 from agentraft_ray.batch._context import BatchContext, read_head
-from agentraft_ray.batch._exporting.export import Exporter, check_destination, input_urls
+from agentraft_ray.batch._exporting.export import (
+    Exporter,
+    check_destination,
+    check_escapable,
+    input_urls,
+)
 from agentraft_ray.batch._exporting.export_target import ExportTarget
 from agentraft_ray.batch._exporting.given_rows import (
     filter_table,
@@ -217,11 +222,20 @@ async def read_schema(context: BatchContext, table: BatchTable, *, bookkeeping: 
 
 
 async def open_destination(
-    context: BatchContext, table: BatchTable, url: str | os.PathLike[str], *, overwrite: bool
+    context: BatchContext,
+    table: BatchTable,
+    url: str | os.PathLike[str],
+    *,
+    overwrite: bool,
+    escapes: bool,
 ) -> ExportTarget:
     """Return the target of an export, or raise InvalidConfig if it must not be written."""
     head = await read_head(table, may_be_new=True)
     await runtime_threads.run(check_destination, url, input_urls(context.source) + head.inputs)
+    if escapes:
+        check_escapable(url, head.columns)
+        if context.coordinator is not None:  # The batch may not have run yet.
+            check_escapable(url, merge_columns({}, context.coordinator.compiled.output_types[-1]))
     destination = ExportTarget(table, head, url, overwrite=overwrite)
     await destination.check()
     return destination
