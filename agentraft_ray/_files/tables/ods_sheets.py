@@ -1,5 +1,6 @@
 """Reads the facts about a sheet of an .ods file that calamine omits."""
 
+import io
 import xml.etree.ElementTree as ET
 import zipfile
 from typing import NamedTuple, Self
@@ -19,20 +20,20 @@ class OdsSheet(NamedTuple):
     def read(cls, archive: zipfile.ZipFile, name: str) -> Self:
         """Return a sheet, which is empty if the archive is no .ods file. Raises `ET.ParseError`."""
         sheet = cls({}, [])
-        if "content.xml" not in archive.namelist():
+        content = archive.read("content.xml") if "content.xml" in archive.namelist() else b""
+        if b":formula" not in content and b"rows-spanned" not in content:
             return sheet
         number = 1
         is_wanted = False
-        with archive.open("content.xml") as content:
-            # Expat limits the expansion of entities, and loads no external ones.
-            for event, element in ET.iterparse(content, ("start", "end")):  # noqa: S314
-                if (event, element.tag) == ("start", f"{_TABLE}table"):
-                    is_wanted = element.get(f"{_TABLE}name") == name
-                elif (event, element.tag) == ("end", f"{_TABLE}table-row"):
-                    if is_wanted:
-                        sheet._add_row(element, number)
-                        number += _count(element, "rows-repeated")
-                    element.clear()
+        # Expat limits the expansion of entities, and loads no external ones.
+        for event, element in ET.iterparse(io.BytesIO(content), ("start", "end")):  # noqa: S314
+            if (event, element.tag) == ("start", f"{_TABLE}table"):
+                is_wanted = element.get(f"{_TABLE}name") == name
+            elif (event, element.tag) == ("end", f"{_TABLE}table-row"):
+                if is_wanted:
+                    sheet._add_row(element, number)
+                    number += _count(element, "rows-repeated")
+                element.clear()
         return sheet
 
     def _add_row(self, row: ET.Element, number: int) -> None:
