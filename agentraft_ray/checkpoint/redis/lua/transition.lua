@@ -30,11 +30,11 @@
 -- - SCHEDULE: a list of alternating names and delays in ms, or '' to remove the name. Its only key
 --   is the schedule of sweeps.
 -- - HOLD: the new retention of an unfinished run. It has the keys of META.
--- - LANE: finished (one byte), position of the first record and number of records (four bytes each),
---   run id, expected state, new state, records. Its key is the lane. Without an expected state, it
---   admits the run: the delay of its sweep in ms follows, and its further keys are the run's meta
---   and tombstone, the index of sealed rows and the schedule of sweeps. Returns 1, or 0 if the write
---   must be repeated as an ADMIT or APPEND.
+-- - LANE: finished (one byte), position of the first record and number of records (four bytes
+--   each), run id, expected state, new state, records. Its key is the lane. Without an expected
+--   state, it admits the run: the delay of its sweep in ms follows, and its further keys are the
+--   run's meta and tombstone, the index of sealed rows and the schedule of sweeps. Returns 1, or 0
+--   if the write must be repeated as an ADMIT or APPEND.
 -- - LIFETIME: no fields, and the keys of META. Returns {has log, age in ms or -1, retention}, or 0.
 --
 -- KEYS: the keys of each item in order, followed by the format mark and the index keys. An item has
