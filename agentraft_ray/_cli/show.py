@@ -141,7 +141,9 @@ def _list_runs(
     help="List only runs with this status. May be repeated.",
 )
 @click.option("--pipeline", default="", help="List only runs of this pipeline.")
-@click.option("--text", default="", help="List only runs with this text in their id or goal.")
+@click.option(
+    "--text", default="", help="List only runs with this text in their id, goal or error."
+)
 @click.option(
     "--limit",
     type=click.IntRange(1, 500),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import zlib
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -13,6 +14,7 @@ from agentraft_ray._folders.entries import TreeEntry, plain_digest
 
 # The old texts let people read a diff without the base. Beyond this total, the base supplies them.
 _MAX_OLD_BYTES = 2 * 1024**2
+_CONTROL = re.compile(rb"[\0-\x08\x0e-\x1f]")
 
 
 class PathChange(NamedTuple):
@@ -43,7 +45,7 @@ def compare(
         old = base.get(path)
         if old == latest[path]:
             continue
-        was_binary = old is not None and as_text(old.data) is None
+        was_binary = old is not None and is_binary(old.data)
         if old and (was_binary or old_bytes + len(old.data) > _MAX_OLD_BYTES):
             changes[path] = PathChange(
                 TreeEntry(old.mode), latest[path], plain_digest(old), was_binary
@@ -60,6 +62,11 @@ def as_text(data: bytes) -> str | None:
         return None if b"\0" in data else data.decode()
     except UnicodeDecodeError:
         return None
+
+
+def is_binary(data: bytes) -> bool:
+    """Return True unless a file is text in UTF-8, or in an encoding such as Latin-1."""
+    return as_text(data) is None and bool(_CONTROL.search(data) or not re.search(rb"\w", data))
 
 
 def pack_changes(changes: Mapping[str, PathChange]) -> bytes:

@@ -12,7 +12,7 @@ import zlib
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from agentraft_ray._folders.changes import as_text
+from agentraft_ray._folders.changes import as_text, is_binary
 from agentraft_ray._folders.conversion import Conversion
 from agentraft_ray._folders.entries import (
     DIRECTORY,
@@ -42,7 +42,7 @@ def diff_lines(
     """Yield the diff of one path. A line that starts with "#" stands for a directory.
 
     With a `target`, the diff is a patch. Otherwise it is for a reader, and such a line also stands
-    for a file that is not UTF-8 text.
+    for a binary file, or names an encoding.
     """
     if TreeEntry(DIRECTORY) in (old, new):
         verb = "new" if new == TreeEntry(DIRECTORY) else "deleted"
@@ -80,13 +80,17 @@ def rejecting_lines(path: str, cause: str) -> str:
 
 
 def _show_file(path: str, old: TreeEntry | None, new: TreeEntry | None) -> Iterator[str]:
-    before = as_text(old.data) if old else ""
-    after = as_text(new.data) if new else ""
-    if before is None or after is None:
+    contents = [entry.data if entry else b"" for entry in (old, new)]
+    if any(map(is_binary, contents)):
         yield note_line(path, f"binary, from {describe_entry(old)} to {describe_entry(new)}")
-    else:
-        yield from _header(path, old, new)
-        yield from _text_patch(path, old and before, new and after, _CONTEXT_LINES)
+        return
+    before, after = map(as_text, contents)
+    if before is None or after is None:
+        # Both sides are decoded alike, so that a change of the encoding is visible.
+        before, after = (data.decode("latin-1") for data in contents)
+        yield note_line(path, "not UTF-8, so it is shown as Latin-1")
+    yield from _header(path, old, new)
+    yield from _text_patch(path, old and before, new and after, _CONTEXT_LINES)
 
 
 def _patch_file(

@@ -17,8 +17,8 @@ from agentraft_ray._folders.bases import Base, restored_base
 from agentraft_ray._folders.capture import capture, exact_pattern
 from agentraft_ray._folders.changes import (
     PathChange,
-    as_text,
     compare,
+    is_binary,
     pack_changes,
     unpack_changes,
 )
@@ -472,5 +472,5 @@ def diff_path(folder: Folder, path: str) -> Iterator[str]:
         before = "binary" if was_binary else "too large to show"
         yield note_line(path, f"was {before}, and is now {describe_entry(new)}")
         # A check must see every text that a step has written.
-        if new is not None and as_text(new.data):
+        if new is not None and new.data and not is_binary(new.data):
             yield from diff_lines(path, TreeEntry(new.mode), new)

@@ -66,10 +66,14 @@ NOTATIONS: dict[NotationName, Notation] = {
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """A person's entry for a field of a `Decision`. A plain string there is in `STANDARD`."""
+    """A person's entry for a field of a `Decision`. A plain string there is in `STANDARD`.
+
+    `meant_type` is the `Shape.type` that the person has chosen for a field without a known type.
+    """
 
     content: Any
     notation: Notation = UNDECIDED
+    meant_type: str = ""
 
 
 class InvalidCell(InvalidConfig):
@@ -116,6 +120,7 @@ _NUMBER = re.compile(
     re.VERBOSE,
 )
 _AMBIGUOUS_NUMBER = re.compile(r"[-+]?[1-9]\d{0,2}([.,])\d{3}")
+_NO_CENTS = re.compile(r"(?<=\d[.,])[-\N{EN DASH}\N{EM DASH}]{1,2}$")  # As in the price 12,-
 _UNIT = re.compile(r"([$€£¥₹%]|(?<![A-Za-z])[A-Z]{3}(?![A-Za-z]))")
 _TYPOGRAPHY = str.maketrans("\N{MINUS SIGN}\N{RIGHT SINGLE QUOTATION MARK}", "-'")
 _TIME = re.compile(r"(\d{1,2}):(\d\d)(?::(\d\d))? ?(am|pm|uhr)?")
@@ -256,8 +261,8 @@ def _find_unit(cell: Any) -> str:
 
 
 def _normalize(text: str) -> str:
-    """Return a text in lower case, with plain spaces, minus signs and apostrophes."""
-    return " ".join(text.lower().translate(_TYPOGRAPHY).split())
+    """Return a text in lower case, with plain spaces, minus signs, apostrophes and cents."""
+    return _NO_CENTS.sub("00", " ".join(text.lower().translate(_TYPOGRAPHY).split()))
 
 
 def _as_text(cell: Any) -> Any:

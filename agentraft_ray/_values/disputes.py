@@ -72,6 +72,7 @@ class Reading:
         unanswered: The disputed fields without an answer.
         unknown: The names of the answers that belong to no field.
         removed: The fields and items that the answers have removed.
+        untyped: The fields with a person's entry, whose type is unknown and was not chosen.
     """
 
     record: Any = None
@@ -80,6 +81,7 @@ class Reading:
     unanswered: list[str] = field(default_factory=list)
     unknown: list[str] = field(default_factory=list)
     removed: set[str] = field(default_factory=set)
+    untyped: list[str] = field(default_factory=list)
 
 
 class Draft(NamedTuple):
@@ -153,6 +155,9 @@ class _Answers:
             answer = self.unused.pop(name)
             offered = dispute.values if dispute else (value,)
             shape = shape.of_all(offered)
+            if isinstance(answer, Cell) and not (shape.type or shape.options):
+                shape = Shape(answer.meant_type, shape.empty)
+                self.reading.untyped += () if answer.meant_type else (name,)
             try:
                 value = self.reading.values[name] = _resolve_answer(name, answer, offered, shape)
             except InvalidCell as error:

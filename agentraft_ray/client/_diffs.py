@@ -5,8 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
+from agentraft_ray._folders.changes import is_binary
 from agentraft_ray._folders.entries import EXECUTABLE, LINK, PLAIN, is_file
 from agentraft_ray._folders.value import Folder, diff_path, touched_paths
+from agentraft_ray._util.display import format_count
 from agentraft_ray._util.untrusted_text import replace_hidden
 
 # A browser draws this much in about a second.
@@ -76,7 +78,7 @@ def folder_diff(folder: Folder) -> FolderDiff:
 def _file_diff(
     folder: Folder, path: str, is_latest: bool, max_lines: int, max_chars: int
 ) -> FileDiff:
-    old, new, *_ = folder._changes[path]
+    old, new, _, was_binary = folder._changes[path]
     notes = []
     if new and new.mode == LINK:
         notes.append("symbolic link")
@@ -84,7 +86,11 @@ def _file_diff(
         notes.append("executable" if new.mode == EXECUTABLE else "an ordinary file now")
     lines: list[str] = []
     is_complete, is_in_hunk = True, False
-    for ended in diff_path(folder, path):
+    is_hidden = is_binary(new.data) if new else was_binary
+    if is_hidden:
+        size = f" of {format_count(len(new.data), 'byte')}" if new else ""
+        notes.append(f"A binary file{size}, whose content is not shown.")
+    for ended in () if is_hidden else diff_path(folder, path):
         is_in_hunk = ended.startswith("@@") or (is_in_hunk and not ended.startswith("diff"))
         if ended.startswith("#"):
             note = ended.rpartition(": ")[2] if is_file(old) or is_file(new) else "empty directory"

@@ -218,7 +218,8 @@ class RunFilter:
     Attributes:
         statuses: The allowed statuses. An empty set allows all.
         pipeline: The name of the pipeline.
-        text: Text that must occur in the run's id, its row's id or its goal, ignoring case.
+        text: Text that must occur in the run's id, its row's id, its goal or its error, ignoring
+            case.
         has_evaluations: Whether to include the runs that execute the trials of an evaluation.
     """
 
@@ -276,7 +277,8 @@ async def list_page(logs: RunLogs, wanted: RunFilter, limit: int, after: str | N
     scanned = 0
     count = limit
     while len(found) < limit and scanned < _MAX_SCANNED_RUNS:
-        listed = await _list_labels(logs, wanted.parts(finished=is_finished), count, before)
+        parts = wanted.parts(finished=is_finished)
+        listed = await _list_labels(logs, parts, count, before)
         if not listed:
             if is_finished:
                 return RunPage(tuple(await read_summaries(logs, found)))
@@ -286,7 +288,7 @@ async def list_page(logs: RunLogs, wanted: RunFilter, limit: int, after: str | N
         before = listed[-1][0]
         scanned = scanned + len(listed)
         count = min(_MAX_CHUNK, 4 * count)
-        entries = {entry.run_id: entry for entry in await _matching(logs, wanted, listed)}
+        entries = {entry.run_id: entry for entry in await _matching(logs, wanted, parts, listed)}
         for run_id, meta in await live_metas(logs.store, list(entries)):
             if _has_status(wanted, meta, is_finished=is_finished):
                 found.append((run_id, meta))
@@ -321,16 +323,23 @@ async def _list_labels(
 
 
 async def _matching(
-    logs: RunLogs, wanted: RunFilter, listed: Sequence[tuple[RunPlace, bytes]]
+    logs: RunLogs,
+    wanted: RunFilter,
+    parts: Sequence[RunPart],
+    listed: Sequence[tuple[RunPlace, bytes]],
 ) -> list[RunPlace]:
     """Return the listed runs that match the filter's pipeline and text.
 
     Each run is listed with a label that holds its pipeline name and the start of its goal. The
-    run's log is consulted only if the label is missing or holds a truncated goal.
+    run's log is consulted only if the label is missing or holds a truncated goal, or for the error
+    of a failed run.
     """
     if not wanted.pipeline and not wanted.text and wanted.has_evaluations:
         return [entry for entry, _ in listed]
     found = []
+    # Only the runs that may have failed can match by their error.
+    searches_errors = bool(wanted.text) and bool({"finished", "failed"} & {*parts})
+    suspects = {}
     rows = await row_ids(logs, [entry.run_id for entry, _ in listed]) if wanted.text else {}
     for entry, stored in listed:
         # The list shows the id of a run's row in place of its own.
@@ -347,7 +356,16 @@ async def _matching(
             is_match = await _log_matches(logs, wanted, entry.run_id, searched_ids)
         if is_match:
             found.append(entry)
-    return found
+        elif searches_errors:
+            suspects[entry.run_id] = entry
+    metas = await live_metas(logs.store, list(suspects)) if suspects else []
+    failed = [(run_id, meta) for run_id, meta in metas if status_of(meta) == "failed"]
+    found += (
+        suspects[run.run_id]
+        for run in (await read_summaries(logs, failed) if failed else ())
+        if wanted.matches(run.run_id, run.pipeline, run.error or "")
+    )
+    return sorted(found, reverse=True)
 
 
 async def _log_matches(logs: RunLogs, wanted: RunFilter, run_id: str, searched_ids: str) -> bool:

@@ -60,6 +60,7 @@ from agentraft_ray._util.verdicts import plain_name
 from agentraft_ray.client._run_view import verdict_view
 from agentraft_ray.client._views import EntryView, Timeline
 from agentraft_ray.errors import InvalidConfig, LogCorrupted
+from agentraft_ray.taxonomy import FREE
 
 MAX_TIMELINE_ENTRIES = 1_000
 
@@ -162,9 +163,10 @@ def _describe_fields_counted(_: Plan, record: FieldsCounted) -> dict[str, Any]:
 
 def _describe_output_proposed(_: Plan, record: OutputProposed) -> dict[str, Any]:
     certificate = record.certificate
-    waits_for = "a verifier" if certificate is None else "a human"
+    # The next record tells who decides: a human, or the graph of a node that blames another.
+    stage = "waiting for a verifier" if certificate is None else "kept for a decision"
     return {
-        "detail": f"{record.output.size:,} bytes, waiting for {waits_for}",
+        "detail": f"{record.output.size:,} bytes, {stage}",
         "verdict": None if certificate is None else verdict_view(certificate),
     }
 
@@ -338,6 +340,21 @@ def _describe_run_reopened(plan: Plan, record: RunReopened) -> dict[str, Any]:
     }
 
 
+def _describe_cost(_: Plan, record: CostReported | ChildCharged | CostBooked) -> dict[str, Any]:
+    if isinstance(record, ChildCharged):
+        return {"detail": f"the spending of the child run {record.child}"}
+    is_own = isinstance(record, CostReported)
+    return {"detail": "reported by the step" if is_own else "late, abandoned or unsent calls"}
+
+
+def _describe_estimate(_: Plan, record: CallsEstimated) -> dict[str, Any]:
+    if record.lost != FREE:
+        return {"detail": "an estimate for model calls whose replies were lost"}
+    if record.in_flight != FREE:
+        return {"detail": "model calls wait for replies, and are charged only if those are lost"}
+    return {"detail": "no model call waits for a reply"}
+
+
 def _describe_nothing(_: Plan, record: Record) -> dict[str, Any]:  # noqa: ARG001
     return {}
 
@@ -367,10 +384,10 @@ _ENTRIES: dict[type, tuple[str, Callable[[Plan, Any], dict[str, Any]]]] = {
     CommandTaken: ("command", _describe_command_taken),
     RunParked: ("parked", _describe_run_parked),
     RunResumed: ("resumed", _describe_nothing),
-    CostReported: ("booked", _describe_nothing),
-    CallsEstimated: ("booked", _describe_nothing),
-    ChildCharged: ("booked", _describe_nothing),
-    CostBooked: ("booked", _describe_nothing),
+    CostReported: ("booked", _describe_cost),
+    CallsEstimated: ("booked", _describe_estimate),
+    ChildCharged: ("booked", _describe_cost),
+    CostBooked: ("booked", _describe_cost),
     RunFinished: ("finished", _describe_run_finished),
     RunReopened: ("reopened", _describe_run_reopened),
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import re
 from collections.abc import Callable, Iterator, Mapping
@@ -12,7 +13,7 @@ from typing import Any
 from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline
 from agentraft_ray._core.protocol.data.command_types import Approve, Edit
 from agentraft_ray._core.protocol.state.run_state import RunState
-from agentraft_ray._values.cells import AmbiguousCell, Cell, InvalidCell, NotationName, read_cell
+from agentraft_ray._values.cells import NOTATIONS, AmbiguousCell, Cell, InvalidCell, read_cell
 from agentraft_ray._values.disputes import Draft, Reading, path_text
 from agentraft_ray._values.json_schema import Schema
 from agentraft_ray._values.shapes import Shape
@@ -21,10 +22,13 @@ from agentraft_ray.client._answer_fields import AnswerFields
 from agentraft_ray.client._corrections import edit_in_type
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.serve._form import format_value, spell_out
+from agentraft_ray.serve._schemas import Meaning
 
 __all__ = ["FieldProblem", "FormCheck", "check_answer", "check_output", "place_problems"]
 
+
 _REQUIRED = "Enter a value."
+_WHICH = "Which do you mean?"
 _JSON_EXAMPLES = {
     "object": 'Enter names and values such as {"a": 1}.',
     "array": "Enter a list such as [1, 2].",
@@ -61,12 +65,12 @@ class FieldProblem:
     Attributes:
         field: The `FormField.name`. "" is the whole value.
         message: The problem in plain words.
-        readings: The meanings of an ambiguous text, by the notation that selects each.
+        readings: The meanings of an ambiguous text, by the choice that selects each.
     """
 
     field: str
     message: str
-    readings: dict[NotationName, str] | None = None
+    readings: dict[Meaning, str] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,8 +115,9 @@ def check_output(
     draft = offer.draft
     reading = draft.read(answers)
     problems = [FieldProblem(name, _REQUIRED) for name in _cleared(offer, draft, reading)]
-    if reading.errors or reading.unanswered or reading.unknown:
-        return _summarize(reading, answers, problems)
+    undecided = [*_ask_for_types(reading)]
+    if undecided or reading.errors or reading.unanswered or reading.unknown:
+        return _summarize(reading, answers, problems + undecided)
     try:
         command = offer.accepting(offer.with_answers(answers), Approve(""), needs_approval=False)
     except AgentRaftError as error:
@@ -172,8 +177,21 @@ def _summarize(
 def _cell_problem(name: str, error: InvalidCell) -> FieldProblem:
     if not isinstance(error, AmbiguousCell):
         return FieldProblem(name, f"Enter {error.requirement}.")
-    readings = {notation: _describe(value) for notation, value in error.readings.items()}
-    return FieldProblem(name, "Which do you mean?", readings)
+    return FieldProblem(name, _WHICH, {key: _describe(it) for key, it in error.readings.items()})
+
+
+def _ask_for_types(reading: Reading) -> Iterator[FieldProblem]:
+    """Yield a question for each entry that looks like a number, in a field of an unknown type."""
+    for name in reading.untyped:
+        text = reading.values.get(name) or ""
+        meanings: dict[str, Meaning] = {}
+        for meaning, notation in NOTATIONS.items():
+            with contextlib.suppress(InvalidCell):
+                if (number := read_cell(text, Shape("decimal"), notation)) is not None:
+                    meanings.setdefault(f"the number {_describe(number)}", meaning)
+        if meanings:
+            meanings[f"the text “{text}”"] = "text"
+            yield FieldProblem(name, _WHICH, {key: words for words, key in meanings.items()})
 
 
 def _describe(value: Any) -> str:

@@ -28,9 +28,7 @@ from agentraft_ray.client import (
     NodeView,
     OutputView,
     RunFilter,
-    RunPage,
     RunTree,
-    RunView,
     Timeline,
     Transcript,
 )
@@ -66,6 +64,7 @@ from agentraft_ray.serve._schemas import (
     problems,
 )
 from agentraft_ray.serve._services import BreakerView, Services
+from agentraft_ray.serve._shown_views import ListedRuns, ShownRun, show_list, show_run
 
 __all__ = [
     "Decider",
@@ -301,7 +300,7 @@ async def submit_run(
     return Accepted(run_id=run_id, created=created)
 
 
-@run_router.get("", response_model=RunPage, responses=problems())
+@run_router.get("", response_model=ListedRuns, responses=problems())
 async def list_runs(
     services: Serving,
     _: Reader,
@@ -311,9 +310,7 @@ async def list_runs(
     pipeline: Annotated[str, Query(max_length=500)] = "",
     text: Annotated[
         str,
-        Query(
-            max_length=200, description="Text to search for in the id, the row's id or the goal."
-        ),
+        Query(max_length=200, description="Text to search for in the id, row id, goal or error."),
     ] = "",
     limit: Annotated[int, Query(ge=1, le=500)] = 50,
     after: Annotated[
@@ -327,28 +324,30 @@ async def list_runs(
             description="Return exactly these runs, ignoring the other filters.",
         ),
     ] = None,
-) -> RunPage:
+) -> ListedRuns:
     """List unfinished runs and then finished runs, newest first.
 
     A page may be short even if it has a `next` cursor. The runs of an evaluation are listed only if
     `pipeline` names theirs.
     """
     if run_id:
-        return RunPage(tuple(await services.client.summaries(run_id)))
+        return show_list(await services.client.summaries(run_id))
     wanted = RunFilter(frozenset(status or ()), pipeline, text, has_evaluations=bool(pipeline))
-    return await services.client.page(wanted, limit=limit, after=after)
+    page = await services.client.page(wanted, limit=limit, after=after)
+    return show_list(page.runs, page.next)
 
 
-@run_router.get("/{run_id}", response_model=RunView, responses=problems(404, 410))
+@run_router.get("/{run_id}", response_model=ShownRun, responses=problems(404, 410))
 async def get_run(
     run_id: RunPath,
     services: Serving,
     _: Reader,
     steps_from: Annotated[int, Query(ge=0, le=10_000_000)] = 0,
     steps_count: Annotated[int, Query(ge=0, le=500)] = 100,
-) -> RunView:
+) -> ShownRun:
     """Return the details of a run, with one page of its steps."""
-    return await services.client.view(run_id, steps_from=steps_from, steps_count=steps_count)
+    run = await services.client.view(run_id, steps_from=steps_from, steps_count=steps_count)
+    return await show_run(services.client, run)
 
 
 @run_router.get("/{run_id}/timeline", response_model=Timeline, responses=problems(404, 410))

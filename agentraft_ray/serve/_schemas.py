@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import json
 from http import HTTPStatus
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, StrictInt
 
 from agentraft_ray._core.log.commands import MAX_ANSWER_CHARS
 from agentraft_ray._core.protocol.state.effect_questions import MAX_LISTED_EFFECTS
-from agentraft_ray._values.cells import NOTATIONS, UNDECIDED, Cell, NotationName
+from agentraft_ray._values.cells import NOTATIONS, Cell, NotationName
 from agentraft_ray._values.disputes import Choice
 from agentraft_ray.client import NodeView
 from agentraft_ray.errors import (
@@ -216,21 +216,31 @@ class PlaceQuery(_Body):
     label: str = Field("", description="Its name.")
 
 
+Meaning = Literal[NotationName, "text"]
+"""A person's choice among the readings of an entry."""
+
+
+def _to_cell(text: str, meaning: Meaning | None) -> Cell:
+    """Return an entry of a form, with the meaning that its author has chosen."""
+    if meaning is None or meaning == "text":
+        return Cell(text, meant_type="string" if meaning else "")
+    return Cell(text, NOTATIONS[meaning], "any number")
+
+
 class FormAnswers(_Body):
     """The changes that a reviewer has made in a form, by the names of its fields."""
 
     fields: dict[str, Any] = Field({}, description="New values. Text is read in the field's type.")
     choices: dict[str, StrictInt] = Field({}, description="The index of a disputed field's value.")
     typed: dict[str, str] = Field({}, description="A person's entries, such as 1.234,50.")
-    notations: dict[str, NotationName] = Field(
-        {}, description="The notation of each entry in `typed` that has two meanings."
+    notations: dict[str, Meaning] = Field(
+        {}, description="The meaning of each entry in `typed` that has several."
     )
 
     @property
     def answers(self) -> dict[str, Any]:
         """The argument for `Draft.with_answers`."""
-        notations = {name: NOTATIONS[notation] for name, notation in self.notations.items()}
-        typed = {name: Cell(it, notations.get(name, UNDECIDED)) for name, it in self.typed.items()}
+        typed = {name: _to_cell(it, self.notations.get(name)) for name, it in self.typed.items()}
         return {name: Choice(index) for name, index in self.choices.items()} | typed | self.fields
 
 

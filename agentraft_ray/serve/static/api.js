@@ -61,8 +61,15 @@ async function refused(answer) {
   return new Problem(answer.status, problem);
 }
 
+// A browser's own message for a lost connection is "Failed to fetch".
+function request(path, options) {
+  return fetch(path, options).catch((error) => {
+    throw error instanceof TypeError ? new Problem(503, { detail: "The server does not respond." }) : error;
+  });
+}
+
 export async function get(path, signal) {
-  const answer = await fetch(path, { headers: headers(), signal });
+  const answer = await request(path, { headers: headers(), signal });
   if (!answer.ok) throw await refused(answer);
   const text = await answer.text();
   return JSON.parse(text, /[:,[]-?\d{16}/.test(text) ? keepLargeInteger : undefined);
@@ -70,7 +77,7 @@ export async function get(path, signal) {
 
 // A plain link would not carry the token.
 export async function download(path, name) {
-  const answer = await fetch(path, { headers: headers() });
+  const answer = await request(path, { headers: headers() });
   if (!answer.ok) throw await refused(answer);
   const href = URL.createObjectURL(await answer.blob());
   Object.assign(document.createElement("a"), { href, download: name }).click();
@@ -85,12 +92,14 @@ function keepLargeInteger(_, value, context) {
 // Whether a request may succeed later, because the server or its store was unreachable.
 export const isLost = (error) => error instanceof TypeError || (error instanceof Problem && error.status === 503);
 
-// If the connection is lost, `keepsTrying()` decides whether to send the request again after the first retries.
-export async function post(path, body, { keepalive = false, keepsTrying = () => false } = {}) {
-  const key = crypto.getRandomValues(new Uint32Array(4)).join("-"); // Lets the server recognize a retried request.
+// The server recognizes a repeated request by its key, and responds as it did the first time.
+export const newKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
+
+// A request that saves a person's work has `saving`: {warn(text), signal}. After a lost connection, it is repeated until its outcome is known, or the page is left.
+export async function post(path, body, { keepalive = false, key = newKey(), saving = null } = {}) {
   for (let attempt = 0; ; attempt += 1) {
     try {
-      const answer = await fetch(path, {
+      const answer = await request(path, {
         method: "POST",
         keepalive,
         headers: headers({ "Content-Type": "application/json", "Idempotency-Key": key }),
@@ -99,7 +108,8 @@ export async function post(path, body, { keepalive = false, keepsTrying = () => 
       if (!answer.ok) throw await refused(answer);
       return await answer.json();
     } catch (error) {
-      if (!isLost(error) || (attempt >= 3 && !keepsTrying())) throw error;
+      if (!isLost(error) || (attempt >= 3 && (!saving || saving.signal.aborted))) throw error;
+      if (attempt >= 3) saving.warn("The server does not respond, so your work may not be saved yet. Keep this page open: it tries again until it knows.");
       await pause(500 * 2 ** Math.min(attempt, 2));
     }
   }

@@ -144,7 +144,7 @@ class BatchPage {
     const about = "No further rows start. The rows in progress end, and then the program that runs the batch stops. Run it again to continue. Nothing is lost.";
     if (action === "pause" && !await ask(`Pause ${this.batch.name}?`, h("p", {}, about), { yes: "Pause", no: "Back" })) return;
     try {
-      this.batch = await post(`${this.path}/${action}`, {});
+      this.batch = { ...this.batch, ...await post(`${this.path}/${action}`, {}) };
       this.drawHead();
     } catch (error) {
       toast(error.message, "bad");
@@ -217,7 +217,7 @@ class BatchPage {
 
   // A row runs only while a process owns it.
   nameOf(status) {
-    return status === "running" && this.batch.state === "interrupted" ? "interrupted" : status;
+    return status === "running" && !this.batch.is_driven ? "interrupted" : status;
   }
 
   drawHead() {

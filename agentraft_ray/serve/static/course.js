@@ -5,6 +5,7 @@ import { clock, count, h, number, s } from "./dom.js";
 const ENDINGS = { passed: ["succeeded", "passed"], waiting: ["waiting", "sent to review"], failed: ["failed", "failed"] };
 const GAP = 0.12; // between two bars, as a share of the width of a full period
 const TICKS = 4;
+const MIN_TICK_SHARE = 0.2; // The part of the axis that a label needs. A phone shows every second label.
 
 const rowsOf = (period) => period.passed + period.waiting + period.failed;
 const significant = (value) => value.toLocaleString(undefined, { maximumSignificantDigits: 2 });
@@ -68,10 +69,14 @@ function axis(periods) {
   const last = periods.at(-1);
   const day = (at) => new Date(at * 1000).toLocaleDateString([], { month: "short", day: "numeric" });
   const showsDays = day(periods[0].ended_at) !== day(Date.now() / 1000);
-  const ticks = new Set(Array.from({ length: TICKS }, (_, at) => periods.find(({ to }) => to >= ((at + 1) * last.to) / TICKS)));
+  const ticks = [last];
+  for (let part = TICKS - 1; part > 0; part -= 1) {
+    const period = periods.find(({ to }) => to >= (part * last.to) / TICKS);
+    if (ticks[0].to - period.to >= MIN_TICK_SHARE * last.to) ticks.unshift(period);
+  }
   let from = 0;
-  return h("div", { class: "axis dim" }, [...ticks].map(({ to, ended_at: at }) => {
-    const tick = h("span", {}, h("strong", {}, number(to)), h("span", {}, `${showsDays ? `${day(at)} ` : ""}${clock(at)}`));
+  return h("div", { class: "axis dim" }, ticks.map(({ to, ended_at: at }) => {
+    const tick = h("span", {}, h("strong", {}, number(to)), showsDays && h("span", {}, day(at)), h("span", {}, clock(at)));
     tick.style.width = `${(100 * (to - from)) / last.to}%`;
     from = to;
     return tick;

@@ -6,7 +6,10 @@
 import { count, h, loading, number, replace } from "./dom.js";
 
 const OPTIONS = { drawFileList: false, matching: "none", wrapLines: true, maxLineLengthHighlight: 500 };
+const OPEN_LIST_FILES = 50;
 const TYPES = { "+": "insert", "-": "delete" };
+const RTL = "[\\u0591-\\u08ff\\ufb1d-\\ufdff\\ufe70-\\ufefc]";
+const RTL_WORDS = new RegExp(`(${RTL}+(?: +${RTL}+)*)`);
 
 let library;
 
@@ -23,6 +26,14 @@ function loadLibrary() {
   library ??= Promise.all([load(h("script", { src: "/static/diff2html.min.js" })),
     ...["diff2html.min", "diff"].map((name) => load(h("link", { rel: "stylesheet", href: `/static/${name}.css` })))]);
   return library;
+}
+
+const fileTitle = ({ path, status }) => [h("bdi", {}, path), h("span", { class: `badge is-${status}` }, status)];
+
+function fileList(files, total, box) {
+  const show = (at) => Object.assign(box.querySelectorAll(".file-diff")[at], { open: true }).scrollIntoView({ block: "start" });
+  return h("details", { class: "file-list", open: total <= OPEN_LIST_FILES }, h("summary", {}, `${count(total, "file")} changed`),
+    h("ol", {}, files.map((file, at) => h("li", {}, h("button", { type: "button", class: "plain", onclick: () => show(at) }, fileTitle(file))))));
 }
 
 function blocksOf(lines) {
@@ -42,13 +53,19 @@ function blocksOf(lines) {
   return blocks;
 }
 
+// A line is drawn from left to right, so that Hebrew or Arabic cannot reorder the code around it. Only their words are reversed.
+function isolateWords(line) {
+  replace(line, line.textContent.split(RTL_WORDS).map((part, at) => (at % 2 ? h("bdi", { dir: "rtl" }, part) : part)));
+}
+
 function fileBox({ path, status, notes, lines, is_complete: isComplete }) {
   const body = h("div");
   if (lines.length) body.innerHTML = window.Diff2Html.html([{ oldName: "", newName: "", language: "", blocks: blocksOf(lines) }], OPTIONS);
+  for (const line of body.querySelectorAll(".d2h-code-line-ctn")) if (RTL_WORDS.test(line.textContent)) isolateWords(line);
   body.querySelector(".d2h-file-header")?.remove();
   body.querySelector("[id]")?.removeAttribute("id");
   return h("details", { class: "file-diff", open: true },
-    h("summary", {}, h("bdi", {}, path), h("span", { class: `badge is-${status}` }, status)),
+    h("summary", {}, fileTitle({ path, status })),
     notes.map((note) => h("p", { class: "dim" }, note)), body,
     !isComplete && h("p", { class: "is-bad" }, "Some changes of this file are not shown."));
 }
@@ -63,6 +80,7 @@ export function diffBox({ step, files, total, description }) {
       `This diff is too large to show in full${omitted ? `, and ${number(omitted)} of its ${count(total, "file")} are missing` : ""}. To read all of it, use `, h("code", {}, "agentraft show RUN --diff"), "."),
     !!description && [h("p", { class: "dim" }, "The agent's description, which no check has read"), h("p", { class: "description" }, description)],
     !total && h("p", { class: "dim" }, "A folder without changes."),
+    total > 1 && fileList([...latest, ...earlier], total, box),
     group(`Changed by ${step}${earlier.length ? ", with any earlier changes of these files" : ""}`, latest),
     group("Changed by earlier steps", earlier))).catch((error) => replace(box, h("p", { class: "is-bad", role: "alert" }, error.message)));
   return box;

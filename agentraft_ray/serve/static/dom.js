@@ -35,8 +35,8 @@ export function loading() {
   return h("p", { class: "empty loading", role: "status" }, "Loading…");
 }
 
-const MARKS = { running: "●", waiting: "◐", succeeded: "✓", failed: "✗", cancelled: "⊘", committed: "✓", passed: "✓", undecided: "?", pending: "○", rejected: "✗", rolled_back: "↺", blamed: "↺", undone: "↺", blocked: "⊘", refused: "⊘", shadow: "◌", unknown: "?", finished: "✓", paused: "‖", interrupted: "‖" };
-const STATUS_NAMES = { rolled_back: "rolled back", shadow: "would be blocked", unknown: "outcome unknown" };
+const MARKS = { running: "●", waiting: "◐", succeeded: "✓", failed: "✗", cancelled: "⊘", committed: "✓", passed: "✓", undecided: "?", pending: "○", rejected: "✗", rolled_back: "↺", blamed: "↺", sent_back: "↺", undone: "↺", blocked: "⊘", refused: "⊘", shadow: "◌", unknown: "?", finished: "✓", paused: "‖", interrupted: "‖" };
+const STATUS_NAMES = { rolled_back: "rolled back", sent_back: "sent back", shadow: "would be blocked", unknown: "outcome unknown" };
 
 export function badge(status) {
   return h("span", { class: `badge is-${status}` }, h("span", { "aria-hidden": "true" }, MARKS[status] ?? "·"), ` ${STATUS_NAMES[status] ?? status}`);
@@ -99,7 +99,7 @@ export function money({ usd, usd_at_least: known }) {
 
 // A reason for waiting has the form `kind:detail`.
 export function reason(text) {
-  return text.replace(/^drained$/, "a coordinator to resume it").replace(/^suspended$/, "a call of resume, because its caller has stopped it").replace(/^answer:/, "an answer in ").replace(/^approval:/, "approval of ").replace(/^(rejected|disagreement):/, "review of ").replace(/^(breaker|verifier|poisoned|rewound):/, "$1: ");
+  return text.replace(/^drained$/, "a coordinator to resume it").replace(/^suspended$/, "a call of resume, because its caller has stopped it").replace(/^(outage|breaker:outage):/, "an unavailable service: ").replace(/^answer:/, "an answer in ").replace(/^approval:/, "approval of ").replace(/^(rejected|disagreement):/, "review of ").replace(/^(breaker|verifier|poisoned|rewound):/, "$1: ");
 }
 
 // Redraw part of the page, and move the focus to the new element with the same id or data-key.

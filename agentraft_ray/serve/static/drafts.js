@@ -47,8 +47,9 @@ class KeptMap {
   }
 }
 
-export const drafts = new KeptMap("drafts"); // wait id -> {title, run_id, note, changes}
+export const drafts = new KeptMap("drafts"); // wait id -> {title, run_id, note, changes, request}
 export const submitted = new KeptMap("submitted"); // wait id -> {title, run_id, step, subject, draft, checkedAt, returned, why}
+export const rejections = new KeptMap("rejections"); // wait id -> {title, run_id, step, checkedAt, error}
 export const corrections = new KeptMap("corrections"); // digest of a result -> {note, changes}
 export const labelDrafts = new KeptMap("label drafts"); // run id of an audited row -> changes
 export const givenLabels = new KeptMap("labels"); // path of an audit or a draw -> [{id, title, label, session}]

@@ -3,9 +3,11 @@
 import { badge, h, labelOf, number } from "./dom.js";
 import { valueBox } from "./values.js";
 
+const isRecord = (value) => value?.constructor === Object && Object.keys(value).length > 0;
+
 function facts(values) {
   return Object.keys(values).length > 0 && h("dl", { class: "facts" },
-    Object.entries(values).map(([name, value]) => [h("dt", {}, labelOf(name)), h("dd", {}, valueBox(value))]));
+    Object.entries(values).map(([name, value]) => [h("dt", {}, labelOf(name)), h("dd", {}, isRecord(value) ? facts(value) : valueBox(value))]));
 }
 
 export function effectsSoFar({ effects, effects_total: total }) {

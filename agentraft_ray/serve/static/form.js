@@ -3,6 +3,7 @@
 // It shows a run's documents beside one value. Only changes are sent, as text, so JavaScript never
 // parses, rounds or reorders a value.
 
+import { isLost } from "./api.js";
 import { DocumentViewer } from "./documents.js";
 import { ask, h, labelOf } from "./dom.js";
 import { Changes } from "./form-changes.js";
@@ -112,7 +113,9 @@ export class Form {
       throw new Error("Choose or type a value for each disputed field.");
     }
     this.showsErrors = true;
-    const result = await this.checkNow();
+    const result = await this.checkNow().catch((error) => {
+      throw isLost(error) ? new Error(`Nothing was saved yet, but your entries are kept. ${error.message}`) : error;
+    });
     if (!result.problems.length) return result;
     throw Object.assign(new Error("Nothing was saved yet. Please check the marked entries."), { show: () => this.messages.focusFirst() });
   }

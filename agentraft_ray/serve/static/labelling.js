@@ -45,7 +45,8 @@ export class LabellingPage {
 
   // Post a request whose response is the new view.
   async send(target, body, query = {}) {
-    this.view = await post(`${this.path}${target}?${new URLSearchParams({ ...query, session: TAB })}`, body);
+    const saving = { warn: (text) => notice(this.alert, text), signal: this.signal };
+    this.view = await post(`${this.path}${target}?${new URLSearchParams({ ...query, session: TAB })}`, body, { saving });
   }
 
   // Store the label of the row on the screen, and show the next row. `label` describes it in the list of labels.

@@ -51,11 +51,15 @@ async function show() {
     else await runsPage(main, signal);
   } catch (error) {
     if (signal.aborted || error.status === 401) return; // `signIn` shows the page again.
-    replace(main, h("section", { class: "card" }, h("h1", {}, "Error"), h("p", { role: "alert" }, error.message), h("p", {}, h("a", { href: "#/" }, "← Runs"))));
-    if (!isLost(error)) return;
-    await pause(RETRY_MS, signal);
-    if (!signal.aborted) show();
+    await showError(error);
+    if (isLost(error) && !signal.aborted) show();
   }
+}
+
+// Show an error in place of a page, and resolve when it is time to try again.
+function showError(error) {
+  replace(main, h("section", { class: "card" }, h("h1", {}, "Error"), h("p", { role: "alert" }, error.message, isLost(error) && " This page keeps trying."), h("p", {}, h("a", { href: "#/" }, "← Runs"))));
+  return pause(RETRY_MS);
 }
 
 // Ask for a token until the server accepts one, and then show the page.
@@ -69,6 +73,10 @@ async function signIn() {
       session.me = await get("/v1/me");
       break;
     } catch (error) {
+      if (isLost(error)) { // The token's scopes are unknown, and the pages depend on them.
+        await showError(error);
+        continue;
+      }
       if (!(error instanceof Problem) || error.status !== 401) {
         toast(error.message, "bad");
         session.me = { name: "?", scopes: ["read"] };

@@ -2,10 +2,13 @@
 
 import { count, h, replace } from "./dom.js";
 
+// An argument that is a record has the form of JSON: {"payee": "Ada"} becomes (payee: Ada).
+const withoutJson = (call) => call.replace(/\{".*[}\]]/, (records) => records.replace(/"((?:[^"\\]|\\.)*)"|[{}]/g, (mark, text) => text ?? (mark === "{" ? "(" : ")")));
+
 // The lines of the question are its summary, the call, advice for developers and the answers.
 export const partsOf = (question) => {
   const [summary, call, advice] = question.split("\n");
-  return { summary, call: call.replace(/^Call: /, ""), advice };
+  return { summary, call: withoutJson(call.replace(/^Call: /, "")), advice };
 };
 
 export function outcomeQuestion(question) {

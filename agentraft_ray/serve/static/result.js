@@ -62,7 +62,8 @@ class ResultPage {
       await this.form.validate();
       if (!this.note.value.trim()) throw Object.assign(new Error("Give a reason first."), { show: () => this.note.focus() });
       const { digest, failure } = this;
-      const done = await post(`${pathOf(this.runId)}/correct`, { ...this.form.body(), digest, note: this.note.value });
+      const saving = { warn: (text) => notice(this.alert, text), signal: this.signal };
+      const done = await post(`${pathOf(this.runId)}/correct`, { ...this.form.body(), digest, note: this.note.value }, { saving });
       corrections.put(digest, null);
       toast(failure ? `Saved. ${done.next_step}` : "Corrected. The history keeps the earlier result.");
       location.hash = this.back;

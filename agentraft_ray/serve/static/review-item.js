@@ -9,9 +9,9 @@ import { outcomeQuestion, SameCause } from "./outcomes.js";
 import { keyButton } from "./stage.js";
 import { remarksOf, valueBox } from "./values.js";
 
-export const CAUSES = { approval: "approval", rejected: "rejected", disagreement: "disagreement", unknown_effect: "earlier effect", question: "question" };
+export const CAUSES = { approval: "approval", rejected: "rejected", disagreement: "disagreement", unknown_effect: "unclear action", question: "question" };
 const PROPOSALS = { accept: "accepts", reject: "rejects", answer: "answers", release: "releases" };
-export const causeBadge = (cause) => h("span", { class: `badge is-${cause}` }, CAUSES[cause]);
+export const causeBadge = ({ cause, culprit }) => h("span", { class: `badge is-${cause}` }, culprit ? "has this happened?" : CAUSES[cause]);
 export const titleOf = (entry) => (entry.row_id === null ? entry.wait.run_id : entry.row_id.replace(/^\d+$/, "Row $&"));
 
 export function headline({ step, node, about, cause }) {
@@ -70,7 +70,7 @@ export class ItemCard {
     this.alert = h("p", { class: "notice", role: "alert", hidden: true });
     this.buttons = h("div", { class: "row" });
     this.element = h("article", { class: "card item", tabindex: -1, "data-wait": wait.id, "aria-label": titleOf(item) },
-      h("div", { class: "row" }, h("h2", {}, titleOf(item)), causeBadge(wait.cause), h("span", { class: "grow" }),
+      h("div", { class: "row" }, h("h2", {}, titleOf(item)), causeBadge(wait), h("span", { class: "grow" }),
         item.batch && h("a", { class: "meta", href: `#/batch/${item.batch}` }, `Batch ${item.batch}`), h("a", { class: "meta", href: runLink(wait.run_id) }, "History")),
       item.goal && h("div", { class: "dim" }, valueBox(item.goal)), this.finding(), this.listed?.element, this.sameCause?.element, this.earlier(), this.proposals, this.form.element,
       item.original && h("details", {}, h("summary", {}, `Edited by ${wait.edited_by || "a reviewer"}. Show the original`), valueBox(item.original.text, true)), !this.listed && effectsSoFar(item), this.notes,

@@ -1,8 +1,8 @@
 // The review inbox: the queue, claims and keys. Only the reviewer's own action replaces the item on the screen.
 
-import { get, pathOf, pause, post, session } from "./api.js";
+import { get, isLost, newKey, pathOf, pause, post, session } from "./api.js";
 import { ask, count, fieldName, h, keepingFocus, notice, number, replace, reviewLink, runLink, toast } from "./dom.js";
-import { drafts, submitted } from "./drafts.js";
+import { drafts, rejections, submitted } from "./drafts.js";
 import { FORM_KEYS } from "./form.js";
 import { partsOf } from "./outcomes.js";
 import { causeBadge, CAUSES, ItemCard, titleOf } from "./review-item.js";
@@ -28,6 +28,8 @@ window.addEventListener("pagehide", () => sessionStorage.setItem("agentraft-tab"
 
 export const waitPath = (wait) => `/v1/review/~${encodeURIComponent(wait.run_id)}/${encodeURIComponent(wait.id)}`;
 const isGone = (error) => error.kind === "urn:agentraft:wait-ended" || error.status === 404 || error.status === 410;
+const findRun = (runId) => get(pathOf(runId)).catch((error) => { if (!isGone(error)) throw error; });
+const dueIn = (entries) => entries.sort(([, a], [, b]) => a.checkedAt - b.checkedAt).slice(0, CHECKS_PER_POLL);
 // The rows of a batch share their goal, so their input tells them apart.
 const subjectOf = ({ batch, text, goal }) => (batch ? text || goal : goal || text);
 const totalOf = (counts) => Object.values(counts).reduce((sum, one) => sum + one, 0);
@@ -40,10 +42,11 @@ function summaryOf(entry) {
   return dispute || `${wait.node || wait.step}: ${finding || wait.question || subjectOf(entry)}`;
 }
 
-function outcomeOf({ kind, blame }, { missing }, needsApproval) {
+function outcomeOf({ about }, { kind, blame }, { missing }, needsApproval) {
   if (missing) return `your decision is noted. It needs ${count(missing, "more reviewer")} with the same decision.`;
   if (needsApproval) return "your edit is saved. It returns to this inbox for approval.";
-  return blame ? `sent back to ${blame}.` : `${DONE[kind]}.`;
+  if (blame) return `sent back to ${blame}.`;
+  return `${DONE[kind]}.${kind === "reject" && about === "output" ? " It fails, unless a retry remains and gives another result." : ""}`;
 }
 
 // Claims and decisions are sent in order, so that a late renewal or release cannot undo a later request.
@@ -206,31 +209,31 @@ class Inbox {
     undo?.setAttribute("disabled", "");
     await this.work(async () => {
       const check = hasEntries ? await card.form.validate() : null;
-      // The server recognizes a repeated request, so its first response tells what became of the decision.
-      const keepsTrying = () => {
-        card.warn("The server does not respond, so your decision may not be saved yet. Keep this page open: it tries again until it knows.");
-        return !this.signal.aborted;
-      };
+      const saving = { warn: (text) => card.warn(text), signal: this.signal };
+      const draft = drafts.has(wait.id) && { ...drafts.get(wait.id), request: null };
+      const request = { key: newKey(), body: { ...body, ...entered, undoable: !this.fromRun && !others.length } };
       let done;
       try {
         // The item comes last, so that it stays on the screen if a request fails.
         for (const other of others) {
-          await send(waitPath(other), body, { keepsTrying }).then(() => { this.decided += 1; }, (error) => {
+          await send(waitPath(other), body, { saving }).then(() => { this.decided += 1; }, (error) => {
             if (!isGone(error)) throw error;
             this.reportMissed(other, error);
           });
         }
-        done = await send(waitPath(wait), { ...body, ...entered, undoable: !this.fromRun && !others.length }, { keepsTrying });
+        if (draft) drafts.put(wait.id, { ...draft, request }); // See `resendDrafts`.
+        done = await send(waitPath(wait), request.body, { key: request.key, saving });
       } catch (error) {
+        if (!isLost(error)) drafts.put(wait.id, draft);
         if (!isGone(error)) throw error;
         return card.end(error.message);
       }
       const title = titleOf(card.item);
-      const draft = drafts.get(wait.id);
       drafts.put(wait.id, null);
+      if (body.kind === "reject" && !done.missing) rejections.put(wait.id, { title, run_id: wait.run_id, step: wait.step, checkedAt: 0 });
       for (const [id, one] of submitted.entries()) if (one.returned === wait.id || card.isSubjectOf(one)) submitted.put(id, null);
       if (hasEntries) submitted.put(wait.id, { title, draft, subject: card.subject, run_id: wait.run_id, step: wait.step, about: wait.about, checkedAt: 0 });
-      const result = `${title}: ${outcomeOf(body, done, check?.is_edit && card.item.has_approvers)}`;
+      const result = `${title}: ${outcomeOf(wait, body, done, check?.is_edit && card.item.has_approvers)}`;
       this.decided += 1;
       replace(this.status,
         h("span", {}, `${number(this.decided)} decided. `),
@@ -258,6 +261,7 @@ class Inbox {
       await send(`${waitPath(wait)}/undo`);
       this.decided -= 1;
       submitted.put(wait.id, null);
+      rejections.put(wait.id, null);
       drafts.put(wait.id, draft);
       replace(this.status, h("span", {}, `${titleOf(item)}: the decision was undone.`));
       await this.open(wait);
@@ -298,7 +302,9 @@ class Inbox {
         const page = cause || order || after ? await list({ ...this.filter, after, limit: QUEUE_ITEMS }) : selected;
         keepingFocus(this.main, () => this.drawQueue(page, selected.counts));
         await this.updateProposals(page.entries);
+        await this.resendDrafts();
         await this.checkSubmitted();
+        await this.checkRejections();
         notice(this.problem, "");
       } catch (error) {
         notice(this.problem, `The queue could not be updated: ${error.message}`);
@@ -316,10 +322,37 @@ class Inbox {
     card.drawProposals(await get(waitPath(card.wait)));
   }
 
+  // A page may be closed before it learns whether a decision was saved. The same request then tells.
+  async resendDrafts() {
+    for (const [id, { request, ...draft }] of drafts.entries()) {
+      if (!request || this.stage.isWorking) continue;
+      try {
+        await send(waitPath({ run_id: draft.run_id, id }), request.body, { key: request.key });
+        drafts.put(id, null);
+        replace(this.status, h("a", { href: runLink(draft.run_id) }, `${draft.title}: your decision was saved.`));
+      } catch (error) {
+        if (isLost(error)) throw error;
+        drafts.put(id, draft);
+      }
+    }
+  }
+
+  // A rejected step runs again later, and may fail its run. The run of a child is repeated or given up by its parent.
+  async checkRejections() {
+    for (const [id, one] of dueIn(rejections.entries().filter(([, { error }]) => !error))) {
+      let run = await findRun(one.run_id);
+      while (run?.status === "failed" && run.parent) run = await findRun(run.parent);
+      const hasReturned = run?.waits.some((wait) => wait.step === one.step && wait.id !== id);
+      const hasPassed = run?.steps_shown.some(({ name, status }) => name === one.step && status === "committed");
+      const isFollowed = ["running", "waiting", "failed"].includes(run?.status) && !hasReturned && !hasPassed;
+      if (rejections.has(id)) rejections.put(id, isFollowed && { ...one, error: run.error, checkedAt: Date.now() });
+    }
+  }
+
   // A run verifies a changed value later, and another reviewer may receive the item if it returns.
   async checkSubmitted() {
-    for (const [id, one] of submitted.entries().sort(([, a], [, b]) => a.checkedAt - b.checkedAt).slice(0, CHECKS_PER_POLL)) {
-      const run = await get(pathOf(one.run_id)).catch((error) => { if (!isGone(error)) throw error; });
+    for (const [id, one] of dueIn(submitted.entries())) {
+      const run = await findRun(one.run_id);
       const isAnswer = one.about === "question";
       // A step repeats a question whose answer was invalid, and appends the reason.
       const isSame = ({ about, question }) => (isAnswer ? question.startsWith(one.subject) : ["output", "failure"].includes(about));
@@ -338,7 +371,7 @@ class Inbox {
     this.queue.hidden = !entries.length;
     replace(this.queue, h("div", { class: "row" }, h("h2", { class: "grow" }, "Queue ", h("span", { class: "dim" }, number(this.total))), this.skipped.length > 0 && keyButton("p", "Previous", () => this.rewind(-1), { class: "plain" })),
       entries.map((entry) => h("button", { type: "button", class: "queued", "data-key": entry.wait.id, "aria-current": String(entry.wait.id === this.card?.wait.id), onclick: () => this.work(() => this.open(entry.wait)) },
-        h("strong", {}, titleOf(entry)), entry.wait.culprit ? h("span", { class: "badge is-waiting" }, "has this happened?") : !entry.disputed.length && causeBadge(entry.wait.cause),
+        h("strong", {}, titleOf(entry)), !entry.disputed.length && causeBadge(entry.wait),
         entry.proposed.length > 0 && h("span", { class: "proposed" }, `Decided by ${entry.proposed.map(({ by }) => (by === session.me.name ? "you" : by)).join(", ")}`),
         this.filter.order === "score" && entry.score !== null && h("span", { class: "dim" }, `score ${entry.score.toFixed(2)}`),
         h("span", { class: `dim${entry.wait.culprit ? " is-whole" : ""}` }, summaryOf(entry).slice(0, SUMMARY_CHARS)))),
@@ -357,7 +390,14 @@ class Inbox {
       if (await ask(`Draft for ${title}`, h("pre", { class: "output", tabindex: 0, autofocus: true }, [...changes.typed.map(([name, text]) => (name ? `${fieldName(name)}: ${text}` : text)), note].filter(Boolean).join("\n\n")), { yes: "Discard", no: "Keep", danger: true })) drafts.put(id, null);
       this.drawReminders();
     };
+    const failures = rejections.entries().filter(([, { error }]) => error);
+    const dismiss = () => {
+      for (const [id] of failures) rejections.put(id, null);
+      this.drawReminders();
+    };
     replace(this.reminders,
+      failures.length > 0 && h("p", { class: "notice row warning", id: "failed" },
+        h("span", { class: "grow" }, "Failed after your rejection: ", failures.map(([, one], at) => [at > 0 && ", ", h("a", { href: runLink(one.run_id), title: one.error }, one.title)])), button("failures", "Dismiss", dismiss)),
       submitted.entries().filter(([, one]) => one.returned).map(([, one]) => h("p", { class: "notice row returned" }, `Your ${one.about === "question" ? "answer" : "edit"} for ${one.title} ${one.why}.`, one.returned !== this.card?.wait.id && open(one, one.returned))),
       drafts.entries().filter(([id]) => id !== this.card?.wait.id).map(([id, one]) => h("p", { class: "notice row draft" }, `You have an unsent draft for ${one.title}.`, button(id, "Show the text", () => read(id, one)), open(one, id))));
   }

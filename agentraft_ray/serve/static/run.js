@@ -4,12 +4,14 @@ import { follow, get, pathOf, pause, post, session } from "./api.js";
 import * as changes from "./changes.js";
 import { ago, ask, badge, clock, count, duration, field, h, keepingFocus, money, number, reason, replace, reviewLink, runLink, toast } from "./dom.js";
 import { undoneChoices, undoneIn } from "./effects.js";
+import { outcomeQuestion } from "./outcomes.js";
 import { causeBadge, headline } from "./review-item.js";
 import { runsLink } from "./runs.js";
 import { TreeCard } from "./tree.js";
 import { outputBox, remarksOf, valueBox, verdictName } from "./values.js";
 
 const GATHER_MS = 120;
+const STALL_POLL_MS = 3000;
 const DOUBLE_CLICK_MS = 500;
 const ENTRIES_SHOWN = 200; // Initially, and for each further page.
 const MAX_ENTRIES_SHOWN = 1000; // For a growing log. Explicitly requested records are kept.
@@ -21,6 +23,7 @@ const NO_OUTPUT = {
   running: "No output yet. The run is in progress.",
   waiting: "No output yet. The run is waiting.",
   failed: "No output. The run failed.",
+  sent_back: "No output. This node has blamed an earlier node. Its parent shows what followed.",
   cancelled: "No output. The run was cancelled.",
 };
 
@@ -64,6 +67,7 @@ class RunPage {
 
   async load() {
     this.run = await get(this.path, this.signal);
+    this.loadedAt = performance.now();
     if (this.nextPosition === null) this.nextPosition = this.shownFrom = Math.max(0, this.run.records - ENTRIES_SHOWN);
     this.draw();
     await Promise.all([this.tree.update(this.run), this.readLog()]);
@@ -79,7 +83,9 @@ class RunPage {
   // The store's feed also reports a retry from elsewhere, and the progress of child runs.
   take({ changed, is_partial: isPartial }) {
     const isOutdated = changed.some(([runId, , records]) => (runId === this.runId ? records !== this.run.records : this.tree.showsRun(runId)));
-    if (isPartial || isOutdated || this.isStale) this.readNew();
+    // A batch's stall begins and ends without a record in this run's log.
+    const mayStall = this.run.batch && !ENDED.has(this.run.status) && performance.now() - this.loadedAt > STALL_POLL_MS;
+    if (isPartial || isOutdated || mayStall || this.isStale) this.readNew();
   }
 
   // Events arrive in bursts. Reload the run once for each burst, with one request at a time.
@@ -173,18 +179,19 @@ class RunPage {
     ].filter(Boolean);
     const mayOperate = session.may("operate");
     replace(this.head,
-      h("div", { class: "row" }, h("a", { class: "back", href: runsLink() }, "← Runs"), h("h1", {}, this.runId), badge(run.status), h("span", { class: "grow" }),
+      h("div", { class: "row" }, h("a", { class: "back", href: runsLink() }, "← Runs"), h("h1", {}, this.runId), badge(run.shown_status), h("span", { class: "grow" }),
         mayOperate ? h("span", { class: "row" },
           h("button", { type: "button", id: "fork", onclick: () => this.fork() }, "Fork…"),
           isOver && run.status !== "succeeded" ? h("button", { type: "button", id: "retry", disabled: this.isRetrying, onclick: () => this.retryOnce() }, run.parent ? "Retry the parent" : "Retry") : null,
           isOver ? null : h("button", { type: "button", id: "cancel", class: "danger", onclick: () => this.cancel() }, "Cancel…")) : null),
       run.goal && h("p", { class: "run-goal", title: run.goal.slice(0, REASON_CHARS) }, run.goal.slice(0, REASON_CHARS)),
+      run.stall && h("p", { class: "notice warning", id: "stall", role: "status" }, `The batch is stalled. ${run.stall}`),
       run.error ? h("p", { class: "is-bad goal", role: "alert" }, run.error) : null,
       h("dl", { class: "overview" }, facts.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))));
   }
 
   drawInputAndOutput() {
-    const { goal, inputs, status, output_position: position } = this.run;
+    const { goal, inputs, shown_status: status, output_position: position } = this.run;
     if (!this.input.childElementCount) {
       replace(this.input, h("h2", {}, "Input"), valueBox(goal), (inputs === null || Object.keys(inputs).length > 0) && this.outputBox({ position: 0 }));
     }
@@ -223,11 +230,11 @@ class RunPage {
 
   drawWaits() {
     replace(this.waits, [...this.run.waits, ...this.run.child_waits].map((wait) => h("div", { class: "card wait", "data-step": wait.step },
-      h("div", { class: "row" }, h("h2", {}, headline(wait)), causeBadge(wait.cause), h("span", { class: "grow" }),
+      h("div", { class: "row" }, h("h2", {}, headline(wait)), causeBadge(wait), h("span", { class: "grow" }),
         h("a", { class: "review", "data-key": wait.id, href: reviewLink({ run: wait.run_id, wait: wait.id, from: this.runId }) }, "Review")),
       wait.run_id !== this.runId && h("p", { class: "dim" }, "In child run ", h("a", { class: "child", href: runLink(wait.run_id) }, wait.run_id)),
       wait.invalid_edit && h("p", { class: "is-bad" }, `The last edit is invalid: ${wait.invalid_edit.problem}`),
-      wait.question && h("p", { class: "goal question" }, wait.question), remarksOf(wait.verdict))));
+      wait.culprit ? outcomeQuestion(wait.question) : wait.question && h("p", { class: "goal question" }, wait.question), remarksOf(wait.verdict))));
   }
 
   outputBox(wanted) {
@@ -309,7 +316,7 @@ class RunPage {
   }
 }
 
-const KIND_NAMES = { admitted: "created", parked: "waiting", booked: "charged", forgotten: "discarded" };
+const KIND_NAMES = { admitted: "created", parked: "waiting", booked: "cost", forgotten: "discarded" };
 const SIGNS = { committed: "✓", rejected: "✗", failed: "✗", rolled_back: "↺", proposed: "…", parked: "⏸", finished: "■", command: "!", called: "→", claimed: "▶", admitted: "▶" };
 
 function entryOf(entry) {
@@ -323,7 +330,7 @@ function entryOf(entry) {
     h("time", {}, clock(entry.at)),
     h("span", { class: "sign", "aria-hidden": "true" }, SIGNS[entry.kind] ?? "·"),
     h("span", { class: "kind" }, KIND_NAMES[entry.kind] ?? entry.kind.replace("_", " ")),
-    h("span", { class: "about" }, entry.step, entry.step && entry.kind !== "command" ? h("small", {}, ` #${entry.attempt}`) : null),
+    h("span", { class: "about" }, entry.step, entry.step && !["command", "booked"].includes(entry.kind) ? h("small", {}, ` #${entry.attempt}`) : null),
     h("span", { class: "detail" }, verdict ? `${verdict.verifier}: ${verdictName(verdict)}. ` : "", entry.detail,
       remarks.map((text) => h("span", { class: "hint" }, ` ${text}`))));
 }

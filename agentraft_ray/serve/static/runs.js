@@ -6,6 +6,8 @@ import { ago, ask, badge, field, h, number, reason, replace, toast } from "./dom
 import * as changes from "./changes.js";
 
 const STATUSES = ["running", "waiting", "succeeded", "failed", "cancelled"];
+// The store counts the run of a node that has blamed another as failed, and that of a retried waiting row as cancelled.
+const COUNT_NAMES = { failed: "failed or sent back", cancelled: "cancelled or replaced" };
 const PAGE = 200;
 const IDS_MAX = 100;
 const AHEAD_ROWS = 20;
@@ -51,7 +53,7 @@ export async function runsPage(main, signal) {
   list.view.addEventListener("click", saveAddress);
 
   const search = h("input", {
-    type: "search", id: "search", value: filters.text, placeholder: "id or goal", "aria-label": "Search in ids and goals", autocomplete: "off",
+    type: "search", id: "search", value: filters.text, placeholder: "id, goal or error", "aria-label": "Search in ids, goals and errors", autocomplete: "off",
     oninput: delayed(() => filter({ text: search.value.trim() }), TYPING_MS),
   });
   const chips = STATUSES.map((status) => h("button", {
@@ -75,13 +77,13 @@ export async function runsPage(main, signal) {
   saveAddress();
 }
 
-// The counts of all runs in the store. The retry of a batch's waiting row cancels its run and starts another.
+// The counts of all runs in the store.
 function activity(signal) {
   const counts = h("dl", { class: "counts" });
   const rate = h("span", { class: "rate" });
   const show = (update) => {
     replace(counts, STATUSES.map((status) => h("div", { class: `count is-${status}` },
-      h("dt", {}, status === "cancelled" ? "cancelled or replaced" : status), h("dd", {}, number(update[status])))));
+      h("dt", {}, COUNT_NAMES[status] ?? status), h("dd", {}, number(update[status])))));
     rate.textContent = `${number(update.records_per_s, 1)} records/s · ${number(update.ended_per_s, 1)} runs ended/s`;
   };
   if (changes.last) show(changes.last);
@@ -247,7 +249,7 @@ class RunList {
       }
       const run = this.runs[place];
       if (run.status !== status || run.records !== records) {
-        this.runs[place] = { ...run, status, records };
+        this.runs[place] = { ...run, status, shown_status: status, records };
         this.changed.add(runId);
         this.rows.get(place)?.remove();
         this.rows.delete(place);
@@ -335,7 +337,7 @@ class RunList {
     const { statuses, pipeline, text } = this.filters;
     if (statuses.size && !statuses.has(run.status)) return false;
     if (pipeline ? run.pipeline !== pipeline : isEvaluation(run)) return false;
-    return !text || `${run.run_id}\n${run.row_id ?? ""}\n${run.goal}`.toLowerCase().includes(text.toLowerCase());
+    return !text || `${run.run_id}\n${run.row_id ?? ""}\n${run.goal}\n${run.error ?? ""}`.toLowerCase().includes(text.toLowerCase());
   }
 
   // --- rendering ---
@@ -404,14 +406,14 @@ function head() {
 
 function rowOf(run, place) {
   const steps = `${run.committed ?? "?"}/${run.steps}`;
-  const why = run.error ?? (run.waiting_for.length ? `waiting for ${run.waiting_for.map(reason).join("; ")}` : "");
+  const why = run.brief_error || (run.waiting_for.length ? `waiting for ${run.waiting_for.map(reason).join("; ")}` : "");
   const row = h("div", { class: "run", role: "listitem" },
     h("a", { class: "id", href: `#/run/${run.run_id}`, "data-run": run.run_id, title: run.run_id }, run.row_id ?? run.run_id),
-    h("span", { class: "state" }, badge(run.status)),
+    h("span", { class: "state" }, badge(run.shown_status)),
     h("span", { class: "pipe", title: run.pipeline }, run.batch ? h("a", { href: `#/batch/${run.batch}` }, run.batch) : run.pipeline),
     h("span", { class: "steps" }, h("progress", { max: run.steps || 1, value: run.committed ?? 0, "aria-hidden": "true" }), ` ${steps}`),
     h("span", { class: "what", title: run.goal }, run.goal),
-    h("span", { class: `why${run.error ? " is-bad" : ""}`, title: why }, why),
+    h("span", { class: `why${run.error && run.shown_status !== "sent_back" ? " is-bad" : ""}`, title: run.error ?? why }, why),
     h("span", { class: "age" }, ago(run.updated_at)));
   row.place = place;
   return row;

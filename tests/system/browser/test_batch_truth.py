@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import csv
+import itertools
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any, get_args
@@ -32,6 +33,16 @@ HTMLAnchorElement.prototype.click = () => {};
 await download("/v1/batches/tickets/export", "tickets.csv");
 return blobs[0].text();
 """  # noqa: E501
+CHART = """
+const address = document.querySelector("script[type=module]").src.replace("main.js", "course.js");
+const periods = sizes.map((passed, at) => ({ passed, waiting: 0, failed: 0, ended_at: 1e9 + at }));
+const card = Object.assign(document.createElement("div"), { className: "card" });
+card.append((await import(address)).courseCharts(periods, {}));
+main.replaceChildren(card);
+return [...card.querySelectorAll(".axis > span > :last-child")]
+  .filter((time) => time.checkVisibility({ visibilityProperty: true }))
+  .map((time) => time.getBoundingClientRect()).map(({ left, right }) => [left, right]);
+"""
 
 
 @contextlib.contextmanager
@@ -98,7 +109,7 @@ async def running_batch(batch: Any) -> AsyncIterator[None]:
         await asyncio.wait([running])
 
 
-@pytest.mark.parametrize("error", ["HTTP 500", "ConnectionRefusedError"])
+@pytest.mark.parametrize("error", ["HTTP 500", "HTTP 503", "ConnectionRefusedError"])
 def test_page_and_status_name_an_outage_and_mark_estimates(
     page: Page, serve: Callable[..., Threaded], error: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -106,7 +117,8 @@ def test_page_and_status_name_an_outage_and_mark_estimates(
     threaded = serve(drives=False)
     replies = iter([Reply(text="The row is done.", tokens=(0, 0))])
     store = threaded.server.services.client.store
-    server = ModelServer(lambda _: next(replies, Reply(status=500, message="private")))
+    failure = Reply(status=503 if error == "HTTP 503" else 500, message="private")
+    server = ModelServer(lambda _: next(replies, failure))
     is_down = asyncio.Event()
 
     async def sort(ctx: StepContext) -> Any:
@@ -115,7 +127,7 @@ def test_page_and_status_name_an_outage_and_mark_estimates(
         return await ask(ctx)
 
     async def break_server() -> None:
-        if error != "HTTP 500":
+        if not error.startswith("HTTP"):
             await stack.aclose()
         is_down.set()
 
@@ -132,34 +144,78 @@ def test_page_and_status_name_an_outage_and_mark_estimates(
                 text = page.js("return document.body.innerText")
                 page.screenshot("batch-outage")
                 status = threaded.run(batch.status(refresh=False))
+                page.click(".rows tr:has(.badge:is(.is-running, .is-waiting)) .id a")
+                page.until("return document.querySelector('.tree')")
+                in_run = page.until("return document.querySelector('#stall')?.textContent")
+                page.screenshot("run-outage")
                 page.driver.get(f"{threaded.server.address.link}#/breakers")
                 page.wait_for_text("tickets is stalled")
-    for reason in (shown, status.reason):
+    for reason in (shown, in_run, status.reason):
         assert urlsplit(url).netloc in reason
         assert error in reason
         assert "private" not in reason
-    assert (status.bottleneck, status.rows_per_s, status.eta_s) == ("outage", 0, None)
+    assert status.bottleneck == ("overload" if error == "HTTP 503" else "outage")
+    assert (status.rows_per_s, status.eta_s) == (0, None)
     assert "(partly estimated)" in progress_text(status)
     assert "Time left" not in text
     assert "No row has failed or waits" not in text
 
 
-def test_no_row_runs_without_a_process(page: Page, serve: Callable[..., Threaded]) -> None:
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_no_row_runs_without_a_process(
+    page: Page, serve: Callable[..., Threaded], is_paused: bool
+) -> None:
     threaded, bank = serve(drives=False), Bank()
     store = threaded.server.services.client.store
 
     async def interrupt() -> None:
         async with coordinator_of(Step("pay", bank.pay), store=store) as shop:
-            running = await bank.start(batch_of(shop, tickets(ROWS), max_concurrency=2))
+            running = await bank.start(batch := batch_of(shop, tickets(ROWS), max_concurrency=2))
+            if is_paused:
+                await batch.pause("Ann has paused it.")
             running.cancel()
             await asyncio.wait([running])
             bank.opened.set()
 
     threaded.run(interrupt())
     page.driver.get(f"{threaded.server.address.link}#/batch/tickets")
-    page.wait_for_text("Rows remain, and no process is running this batch.")
-    page.wait_for_text("2 interrupted")
+    page.wait_for_text(
+        "Ann has paused it." if is_paused else "Rows remain, and no process is running this batch."
+    )
+    page.wait_for_text(f"{len(bank.started)} interrupted")
     assert "partial_input" not in page.js("return document.body.innerText")
+
+
+def test_reopened_row_has_a_cause_in_words(page: Page, serve: Callable[..., Threaded]) -> None:
+    threaded = serve(drives=False)
+    client = threaded.server.services.client
+
+    async def fail() -> None:
+        step = Step("pay", lambda ctx: 1 / int(ctx.task.id), max_retries=0)
+        async with coordinator_of(step, store=client.store) as shop:
+            await batch_of(shop, tickets(9), max_concurrency=1).run()
+
+    threaded.run(fail())
+    page.driver.get(f"{threaded.server.address.link}#/batch/tickets")
+    page.click(".rows tr:has(.is-failed) .id a")
+    page.click("#retry")
+    page.wait_for_text("The run was reopened.")
+    page.click("#batch")
+    page.until("return document.querySelector('.cause .name')?.innerText === 'not resumed yet'")
+    assert "drained" not in page.js("return document.body.innerText")
+
+
+@pytest.mark.parametrize("sizes", [[100] * 16, [700, 5, 290, 5], [1]])
+def test_times_of_the_chart_do_not_overlap_on_a_phone(
+    page: Page, serve: Callable[..., Threaded], sizes: list[int]
+) -> None:
+    page.driver.get(serve(drives=False).server.address.link)
+    page.until("return document.getElementById('runs')")
+    page.emulate(dark=False, width=360, height=800)
+    spans = page.js(f"return (async (sizes) => {{{CHART}}})(arguments[0])", sizes)
+    page.screenshot(f"chart-{len(sizes)}")
+    assert spans
+    assert all(left[1] < right[0] for left, right in itertools.pairwise(spans))
 
 
 def test_page_has_the_words_of_the_command_line() -> None:

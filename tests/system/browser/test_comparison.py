@@ -6,8 +6,11 @@ import pytest
 
 pytest.importorskip("selenium")
 
+from agentraft_ray import Step
+from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.client import Client
 from tests.batch.quality.test_compare_edits import Chain
+from tests.batch.shop import batch_of, coordinator_of, tickets
 from tests.serve.versions import BROKEN, REPAIRED, right_intent, run_versions
 from tests.system.browser.conftest import Page, Threaded
 from tests.system.browser.test_inbox import press
@@ -74,6 +77,36 @@ def test_twenty_labels_by_keyboard_find_the_better_version(
     )
     assert {*page.js(TEXTS_OF, ".rows tbody .id")} == repaired
     page.screenshot("wrong-rows")
+
+
+def test_versions_are_told_apart_and_a_filter_survives_back(
+    page: Page, serve: Callable[..., Threaded]
+) -> None:
+    threaded = serve(drives=False)
+    client = threaded.server.services.client
+    name = threaded.run(run_versions(client, has_answers=True))
+
+    async def run_other_code() -> str:
+        async with coordinator_of(Step("sort", lambda _: "other"), store=client.store) as shop:
+            await batch_of(shop, tickets(1)).run()
+        old, new = [await AsyncBatch(client, one).status() for one in ("june", name)]
+        assert old.pipeline_version != new.pipeline_version
+        return new.pipeline_version
+
+    version = threaded.run(run_other_code())
+    page.driver.get(f"{threaded.server.address.link}#/compare/june")
+    page.until("return document.querySelector('[aria-label=Batches] [data-key=tickets]')")
+    assert page.js(TEXTS_OF, "[aria-label=Experiments] td code") == [version]
+    assert "version" not in page.js(TEXTS_OF, "[aria-label=Batches] th")
+
+    page.click(f"a[data-key='{name}']")
+    page.click(".chip[data-key=broken]")
+    page.wait_for_text(f"1 to {len(BROKEN)} of {len(BROKEN)}")
+    page.click("#differences td a")
+    page.until("return document.querySelector('.tree')")
+    page.driver.back()
+    page.until("return document.querySelector('.chip[data-key=broken][aria-pressed=true]')")
+    assert {*page.js(TEXTS_OF, "#differences tbody th")} == {*map(str, BROKEN)}
 
 
 async def run_edited_versions(client: Client) -> str:

@@ -169,6 +169,8 @@ def test_approvers_are_offered_the_items_that_lack_their_approval(
     page.wait_for_text("3 decided")
     page.driver.refresh()
     page.wait_for_text("No further items for you")
+    entries = threaded.run(client.reviews.page()).entries
+    assert [len(entry.proposed) for entry in entries] == [1, 1, 1]
 
 
 def test_typed_text_survives_errors(page: Page, serve: Callable[..., Threaded]) -> None:

@@ -193,6 +193,29 @@ def test_opened_child_follows_its_run(page: Page, threaded: Threaded) -> None:
     page.until("return !document.querySelector('[data-status=unknown], [data-status=running]')")
 
 
+def test_page_that_is_opened_during_an_outage_recovers(
+    page: Page, threaded: Threaded, network: Network
+) -> None:
+    start(threaded, "slow", "run", "running")
+    page.driver.get(network.link())
+    page.until(LISTED_STATUS, "run", "running")
+    network.switch(None)
+    page.click("a[data-run=run]")
+    page.wait_for_text("The server does not respond. This page keeps trying.")
+    network.switch(threaded)
+    page.until(RUN_STATUS, "running")
+
+    # The page itself loads, but cannot learn the scopes of its token.
+    page.driver.execute_cdp_cmd("Network.enable", {})
+    page.driver.execute_cdp_cmd("Network.setBlockedURLs", {"urls": ["*/v1/me"]})
+    try:
+        page.driver.refresh()
+        page.wait_for_text("The server does not respond.")
+    finally:
+        page.driver.execute_cdp_cmd("Network.setBlockedURLs", {"urls": []})
+    page.until("return document.getElementById('cancel')")
+
+
 def test_page_asks_for_the_token_of_a_restarted_server(
     page: Page, threaded: Threaded, network: Network, serve: Callable[..., Threaded]
 ) -> None:

@@ -1,0 +1,114 @@
+"""Runs and batches as the monitor shows them, so that its pages derive no state themselves."""
+
+import dataclasses
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from agentraft_ray._batch_table.table import BatchTable
+from agentraft_ray._core.protocol.data.values import BLAME_OF_NODE
+from agentraft_ray._result import RunStatusName
+from agentraft_ray._util.identity import CHILD_RUN_ID
+from agentraft_ray.batch import BatchStatus
+from agentraft_ray.batch._status import read_status
+from agentraft_ray.client import Client, RunSummary, RunView
+from agentraft_ray.errors import BatchNotFound
+
+__all__ = ["ListedRuns", "ShownBatch", "ShownRun", "show_batch", "show_list", "show_run"]
+
+type ShownStatus = RunStatusName | Literal["sent_back"]
+
+# The start of this message is the same for most failed runs, and would fill a list's column.
+_EXHAUSTED = re.compile(
+    r"^MaxRetriesExceeded: step '(.+?)'"
+    r"(?: failed (?:its only attempt|\d+ attempts, the last) with|:) "
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ListedRun(RunSummary):
+    """A run in a list.
+
+    Attributes:
+        shown_status: The status, or "sent_back" for a checked node that has blamed an earlier node.
+            Its own run counts as failed, even if its graph repairs the error.
+        brief_error: The step and the cause of `error`, or "".
+    """
+
+    shown_status: ShownStatus
+    brief_error: str
+
+
+@dataclass(frozen=True, slots=True)
+class ListedRuns:
+    """A page of runs, newest first. `next` is the cursor of the next page, or null."""
+
+    runs: tuple[ListedRun, ...]
+    next: str | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShownRun(RunView):
+    """The details of a run.
+
+    Attributes:
+        shown_status: See `ListedRun`.
+        stall: The service or resource for which the rows of an unfinished run's batch wait, or "".
+    """
+
+    shown_status: ShownStatus
+    stall: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShownBatch(BatchStatus):
+    """The status of a batch. Unless `is_driven`, its `running` rows were interrupted."""
+
+    is_driven: bool
+
+
+def show_list(runs: Iterable[RunSummary], cursor: str | None = None) -> ListedRuns:
+    """Return a page of the list of runs."""
+    listed = (
+        ListedRun(**_values(run, RunSummary), shown_status=_status(run), brief_error=_brief(run))
+        for run in runs
+    )
+    return ListedRuns(tuple(listed), cursor)
+
+
+async def show_run(client: Client, run: RunView) -> ShownRun:
+    """Return the details of a run."""
+    stall = ""
+    # A call waits out a short outage within its step. Only the batch stores that, not the log.
+    if run.batch and run.status in ("running", "waiting") and not (run.waits or run.child_waits):
+        with suppress(BatchNotFound):
+            batch = await read_status(client, BatchTable(client.logs, run.batch))
+            stall = batch.reason if batch.state == "running" else ""
+    return ShownRun(**_values(run, RunView), shown_status=_status(run), stall=stall)
+
+
+async def show_batch(client: Client, status: BatchStatus) -> ShownBatch:
+    """Return the status of a batch."""
+    is_driven = status.state == "running"
+    if status.state == "paused":  # Its process may still finish the rows in progress.
+        table = BatchTable(client.logs, status.name)
+        is_driven = await table.is_driven(await table.head())
+    return ShownBatch(**_values(status, BatchStatus), is_driven=is_driven)
+
+
+def _status(run: RunSummary) -> ShownStatus:
+    has_blamed = (run.error or "").startswith(f"{BLAME_OF_NODE}: ")
+    return "sent_back" if has_blamed and CHILD_RUN_ID.fullmatch(run.run_id) else run.status
+
+
+def _brief(run: RunSummary) -> str:
+    error = run.error or ""
+    if _status(run) == "sent_back":
+        return error.replace(BLAME_OF_NODE, "blames an earlier node", 1)
+    return _EXHAUSTED.sub(r"\1: ", error)
+
+
+def _values(view: object, kind: type) -> dict[str, Any]:
+    return {field.name: getattr(view, field.name) for field in dataclasses.fields(kind)}
