@@ -100,6 +100,7 @@ LONG_TESTS = (
     "tests/system/ray/test_fleet.py",
     "tests/system/ray/test_checked_nodes.py::test_generated_graph_agrees_with_langgraph",
     "tests/system/ray/test_million.py::test_long_game_survives_coordinator_crash",
+    "tests/system/ray/test_monitor.py",
     "tests/system/ray/test_nodes.py",
     "tests/system/ray/test_programs.py::test_signal_suspends_runs_for_another_cluster",
     "tests/system/ray/test_seven_nights.py",

@@ -65,7 +65,8 @@ class SilenceWatch:
         left_s = silent_since + self._server.patience_s - time.monotonic()
         if left_s <= 0:
             endpoint = urlsplit(self._base_url).netloc.rpartition("@")[2]  # Without credentials.
-            outage = Outage(FaultKind.TIMEOUT, endpoint=endpoint)
+            has_answered = bool(self._server.replied_at)
+            outage = Outage(FaultKind.TIMEOUT, endpoint=endpoint, has_answered=has_answered)
             self._report(OutageNotice("", outage, "it accepts requests, but has sent no reply"))
         delay_s = _REPEAT_S if left_s <= 0 else min(left_s, _MIN_SILENCE_S)
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._check)

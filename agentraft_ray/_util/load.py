@@ -50,6 +50,8 @@ class OutageNotice(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         address = f" at {self.outage.endpoint}" if self.outage.endpoint else ""
         problem = _PROBLEMS.get(self.outage.kind, "cannot be used")
+        if not self.step and not self.outage.has_answered:
+            return f"The service{address} has not replied yet. A first reply can take minutes."
         return f"The service{address} {problem}{f' ({self.error})' if self.error else ''}."
 
 

@@ -20,6 +20,7 @@ from agentraft_ray import (
     llm,
     wrap,
 )
+from agentraft_ray._providers.silence import SilenceWatch
 from agentraft_ray._serving.settings import not_ready
 from agentraft_ray.batch._running.concurrency import AdaptiveConcurrency
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
@@ -323,3 +324,18 @@ async def test_stalled_batch_names_its_open_breaker(monkeypatch: pytest.MonkeyPa
             await asyncio.wait([running])
     assert seen[-1].bottleneck == "outage"
     assert "the breaker of" in seen[-1].reason
+
+
+@pytest.mark.parametrize("has_replied", [False, True])
+async def test_slow_first_reply_is_not_called_a_timeout(
+    has_replied: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("_MIN_SILENCE_S", "_FIRST_SILENCE_S", "_SLOWEST_FACTOR"):
+        monkeypatch.setattr(f"agentraft_ray._providers.silence.{name}", 0)
+    url, notices = f"http://replied-{has_replied}.invalid", asyncio.Queue[Any]()
+    if has_replied:
+        SilenceWatch(url, notices.put_nowait).note_reply()
+    watch = SilenceWatch(url, notices.put_nowait)
+    text = str(await notices.get())
+    watch.stop()
+    assert ("does not respond in time" if has_replied else "has not replied yet") in text
