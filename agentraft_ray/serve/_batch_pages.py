@@ -121,9 +121,13 @@ class CauseGroup(BaseModel):
 
 
 class CausePage(BaseModel):
-    """The 50 most frequent causes, and the number of rows with other causes."""
+    """The 50 most frequent causes, and the number of rows with other causes.
+
+    `interrupted_rows` are stored as running, although no process runs the batch.
+    """
 
     causes: list[CauseGroup]
+    interrupted_rows: int
     other_rows: int
 
 
@@ -197,7 +201,9 @@ class BatchPages(AsyncBatch):
             for key, rows in counts.most_common(_MAX_CAUSES)
         ]
         return CausePage(
-            causes=groups, other_rows=counts.total() - sum(group.rows for group in groups)
+            causes=groups,
+            other_rows=counts.total() - sum(group.rows for group in groups),
+            interrupted_rows=0 if await table.is_driven(head) else head.counts["running"],
         )
 
     async def select(

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import pathlib
 from collections.abc import Awaitable, Callable, Collection, Iterator
-from contextlib import nullcontext
 from functools import partial
 from tempfile import TemporaryDirectory
 from typing import Annotated, Literal
@@ -39,7 +38,6 @@ from agentraft_ray.serve._routes import (
 )
 from agentraft_ray.serve._schemas import Refusal, WaitId, problems
 from agentraft_ray.serve._services import Services
-from agentraft_ray.serve._shown_views import ShownBatch, show_batch
 
 __all__ = ["batch_router", "private_folder"]
 
@@ -142,7 +140,7 @@ async def get_batches(services: Serving, _: Reader) -> list[BatchStatus]:
     return await list_batches(services.client)
 
 
-@batch_router.get("/{name}", response_model=ShownBatch, responses=problems(404))
+@batch_router.get("/{name}", response_model=BatchStatus, responses=problems(404))
 async def get_batch(
     principal: Reader,
     batch: NamedBatch,
@@ -156,10 +154,12 @@ async def get_batch(
             )
         ),
     ] = False,
-) -> ShownBatch:
+) -> BatchStatus:
     """Return the progress, cost and estimated time left of a batch."""
-    async with services.heavy.one(principal.name) if refresh else nullcontext():
-        return await show_batch(services.client, await batch.status(refresh=refresh))
+    if not refresh:
+        return await batch.status(refresh=False)
+    async with services.heavy.one(principal.name):
+        return await batch.status()
 
 
 @batch_router.get("/{name}/causes", response_model=CausePage, responses=problems(404))

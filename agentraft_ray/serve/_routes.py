@@ -64,7 +64,7 @@ from agentraft_ray.serve._schemas import (
     problems,
 )
 from agentraft_ray.serve._services import BreakerView, Services
-from agentraft_ray.serve._shown_views import ListedRuns, ShownRun, show_list, show_run
+from agentraft_ray.serve._shown_runs import ListedRuns, ShownRun, show_list, show_run
 
 __all__ = [
     "Decider",

@@ -20,6 +20,7 @@ from agentraft_ray._values.shapes import UNKNOWN, Shape
 DAY = dt.date(2026, 1, 5)
 TEN = dt.datetime.combine(DAY, dt.time(10))
 READ: list[tuple[str, Any, list[Any]]] = [
+    ("decimal", Decimal("1200.00"), ["1.200,-", "1'200.\N{EN DASH}", "1200,--"]),
     ("decimal", Decimal("12.50"), ["12,50", " 12.50 ", "+12,50"]),
     ("decimal", Decimal("1234.50"), ["1.234,50", "1 234,50", "1,234.50", "1'234.50"]),
     ("decimal", Decimal("-1234.50"), ["\N{MINUS SIGN}1\N{NARROW NO-BREAK SPACE}234,50"]),

@@ -77,7 +77,7 @@ class BatchPage {
     this.order = { sort: query.get("sort") in SORTS ? query.get("sort") : "position", descending: query.has("descending") };
     this.cursors = query.getAll("after"); // The `after` cursor of each page except the first.
     this.page = { rows: [], next: null };
-    this.groups = { causes: [], other_rows: 0 };
+    this.groups = { causes: [], other_rows: 0, interrupted_rows: 0 };
     this.selected = new Map(); // position -> the row as it was displayed when it was selected
     this.selectsAll = false; // every row that matches the filter, on all pages
     this.expanded = new Set();
@@ -116,7 +116,7 @@ class BatchPage {
         this.drawHead();
         this.drawCauses();
         if (this.batch.updated_at !== this.chartedAt) await this.readCourse();
-        if (isDue && this.batch.updated_at !== shownAt || !this.areCausesCurrent && startedAt >= this.causesDueAt) await this.readCauses();
+        if (isDue && this.batch.updated_at !== shownAt || (!this.areCausesCurrent || this.mayOwnerHaveChanged) && startedAt >= this.causesDueAt) await this.readCauses();
         if (isDue && this.batch.updated_at !== shownAt && !this.selected.size && !this.reading) { // selected rows must not move
           shownAt = this.batch.updated_at;
           await this.readRows({ isQuiet: true });
@@ -144,7 +144,7 @@ class BatchPage {
     const about = "No further rows start. The rows in progress end, and then the program that runs the batch stops. Run it again to continue. Nothing is lost.";
     if (action === "pause" && !await ask(`Pause ${this.batch.name}?`, h("p", {}, about), { yes: "Pause", no: "Back" })) return;
     try {
-      this.batch = { ...this.batch, ...await post(`${this.path}/${action}`, {}) };
+      this.batch = await post(`${this.path}/${action}`, {});
       this.drawHead();
     } catch (error) {
       toast(error.message, "bad");
@@ -157,10 +157,17 @@ class BatchPage {
     return listed === UNSUCCESSFUL.reduce((sum, status) => sum + this.batch[status], 0);
   }
 
+  // The end of a process changes no counter. A paused batch may still be finishing its rows.
+  get mayOwnerHaveChanged() {
+    return this.groups.interrupted_rows !== (this.batch.state === "running" ? 0 : this.batch.running);
+  }
+
   async readCauses() {
+    const { interrupted_rows: before } = this.groups;
     const startedAt = performance.now();
     this.groups = await get(`${this.path}/causes`, this.signal);
     this.causesDueAt = performance.now() + IDLE_FACTOR * (performance.now() - startedAt); // The server scans the rows.
+    if (before !== this.groups.interrupted_rows && this.page.rows.length) this.drawRows();
     this.drawCauses();
   }
 
@@ -217,7 +224,7 @@ class BatchPage {
 
   // A row runs only while a process owns it.
   nameOf(status) {
-    return status === "running" && !this.batch.is_driven ? "interrupted" : status;
+    return status === "running" && this.groups.interrupted_rows > 0 ? "interrupted" : status;
   }
 
   drawHead() {
@@ -279,7 +286,7 @@ class BatchPage {
   }
 
   drawCauses() {
-    const { causes, other_rows: others } = this.groups;
+    const { causes, other_rows: others, interrupted_rows: interrupted } = this.groups;
     const item = ({ status, cause, rows, example }) => {
       const isShown = status === this.filter.status && cause === this.filter.cause;
       return h("li", {}, h("button", {
@@ -291,7 +298,8 @@ class BatchPage {
     const scrolled = this.causes.querySelector("ul")?.scrollTop ?? 0;
     keepingFocus(this.causes, () => replace(this.causes, h("h2", {}, "Why rows have not succeeded"), h("ul", { class: "causes" }, causes.map(item)),
       isStalled(this.batch) && h("p", { class: "notice" }, this.batch.reason),
-      !causes.length && !isStalled(this.batch) && (this.areCausesCurrent ? h("p", { class: "empty" }, "No row has failed or waits.") : loading()),
+      interrupted > 0 && h("p", { id: "interrupted" }, `${count(interrupted, "row")} stopped with the process that ran the batch. Run it again to continue.`),
+      !causes.length && !interrupted && !isStalled(this.batch) && (this.areCausesCurrent ? h("p", { class: "empty" }, "No row has failed or waits.") : loading()),
       others > 0 && h("p", { class: "dim" }, `${count(others, "row")} with other causes`)));
     this.causes.querySelector("ul").scrollTop = scrolled;
   }

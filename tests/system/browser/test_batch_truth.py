@@ -183,6 +183,9 @@ def test_no_row_runs_without_a_process(
         "Ann has paused it." if is_paused else "Rows remain, and no process is running this batch."
     )
     page.wait_for_text(f"{len(bank.started)} interrupted")
+    page.wait_for_text(f"{len(bank.started)} rows stopped with the process")
+    page.until("return !document.querySelector('.rows .badge.is-running')")
+    page.screenshot("batch-interrupted")
     assert "partial_input" not in page.js("return document.body.innerText")
 
 

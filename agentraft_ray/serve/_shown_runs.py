@@ -1,4 +1,4 @@
-"""Runs and batches as the monitor shows them, so that its pages derive no state themselves."""
+"""Runs as the monitor shows them, so that its pages derive no state themselves."""
 
 import dataclasses
 import re
@@ -11,12 +11,11 @@ from agentraft_ray._batch_table.table import BatchTable
 from agentraft_ray._core.protocol.data.values import BLAME_OF_NODE
 from agentraft_ray._result import RunStatusName
 from agentraft_ray._util.identity import CHILD_RUN_ID
-from agentraft_ray.batch import BatchStatus
 from agentraft_ray.batch._status import read_status
 from agentraft_ray.client import Client, RunSummary, RunView
 from agentraft_ray.errors import BatchNotFound
 
-__all__ = ["ListedRuns", "ShownBatch", "ShownRun", "show_batch", "show_list", "show_run"]
+__all__ = ["ListedRuns", "ShownRun", "show_list", "show_run"]
 
 type ShownStatus = RunStatusName | Literal["sent_back"]
 
@@ -62,13 +61,6 @@ class ShownRun(RunView):
     stall: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ShownBatch(BatchStatus):
-    """The status of a batch. Unless `is_driven`, its `running` rows were interrupted."""
-
-    is_driven: bool
-
-
 def show_list(runs: Iterable[RunSummary], cursor: str | None = None) -> ListedRuns:
     """Return a page of the list of runs."""
     listed = (
@@ -87,15 +79,6 @@ async def show_run(client: Client, run: RunView) -> ShownRun:
             batch = await read_status(client, BatchTable(client.logs, run.batch))
             stall = batch.reason if batch.state == "running" else ""
     return ShownRun(**_values(run, RunView), shown_status=_status(run), stall=stall)
-
-
-async def show_batch(client: Client, status: BatchStatus) -> ShownBatch:
-    """Return the status of a batch."""
-    is_driven = status.state == "running"
-    if status.state == "paused":  # Its process may still finish the rows in progress.
-        table = BatchTable(client.logs, status.name)
-        is_driven = await table.is_driven(await table.head())
-    return ShownBatch(**_values(status, BatchStatus), is_driven=is_driven)
 
 
 def _status(run: RunSummary) -> ShownStatus:
