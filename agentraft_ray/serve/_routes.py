@@ -64,7 +64,7 @@ from agentraft_ray.serve._schemas import (
     problems,
 )
 from agentraft_ray.serve._services import BreakerView, Services
-from agentraft_ray.serve._shown_runs import ListedRuns, ShownRun, show_list, show_run
+from agentraft_ray.serve._shown_runs import ShownList, ShownRun, show_list, show_run
 
 __all__ = [
     "Decider",
@@ -300,7 +300,7 @@ async def submit_run(
     return Accepted(run_id=run_id, created=created)
 
 
-@run_router.get("", response_model=ListedRuns, responses=problems())
+@run_router.get("", response_model=ShownList, responses=problems())
 async def list_runs(
     services: Serving,
     _: Reader,
@@ -324,7 +324,7 @@ async def list_runs(
             description="Return exactly these runs, ignoring the other filters.",
         ),
     ] = None,
-) -> ListedRuns:
+) -> ShownList:
     """List unfinished runs and then finished runs, newest first.
 
     A page may be short even if it has a `next` cursor. The runs of an evaluation are listed only if

@@ -15,7 +15,7 @@ from agentraft_ray.batch._status import read_status
 from agentraft_ray.client import Client, RunSummary, RunView
 from agentraft_ray.errors import BatchNotFound
 
-__all__ = ["ListedRuns", "ShownRun", "show_list", "show_run"]
+__all__ = ["ShownList", "ShownRun", "show_list", "show_run"]
 
 type ShownStatus = RunStatusName | Literal["sent_back"]
 
@@ -27,7 +27,7 @@ _EXHAUSTED = re.compile(
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ListedRun(RunSummary):
+class ShownSummary(RunSummary):
     """A run in a list.
 
     Attributes:
@@ -41,10 +41,10 @@ class ListedRun(RunSummary):
 
 
 @dataclass(frozen=True, slots=True)
-class ListedRuns:
+class ShownList:
     """A page of runs, newest first. `next` is the cursor of the next page, or null."""
 
-    runs: tuple[ListedRun, ...]
+    runs: tuple[ShownSummary, ...]
     next: str | None
 
 
@@ -53,7 +53,7 @@ class ShownRun(RunView):
     """The details of a run.
 
     Attributes:
-        shown_status: See `ListedRun`.
+        shown_status: See `ShownSummary`.
         stall: The service or resource for which the rows of an unfinished run's batch wait, or "".
     """
 
@@ -61,13 +61,13 @@ class ShownRun(RunView):
     stall: str
 
 
-def show_list(runs: Iterable[RunSummary], cursor: str | None = None) -> ListedRuns:
+def show_list(runs: Iterable[RunSummary], cursor: str | None = None) -> ShownList:
     """Return a page of the list of runs."""
     listed = (
-        ListedRun(**_values(run, RunSummary), shown_status=_status(run), brief_error=_brief(run))
+        ShownSummary(**_values(run, RunSummary), shown_status=_status(run), brief_error=_brief(run))
         for run in runs
     )
-    return ListedRuns(tuple(listed), cursor)
+    return ShownList(tuple(listed), cursor)
 
 
 async def show_run(client: Client, run: RunView) -> ShownRun:
