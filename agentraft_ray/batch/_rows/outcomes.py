@@ -319,8 +319,7 @@ def wait_cause(waits: Sequence[Wait]) -> Cause:
         reason = shorten(f"Step {first.step!r} needs review: {first.message}")
     else:
         reason = shorten(f"The run waits for {describe_waits(map(str, waits))}")
-    cause = "not resumed yet" if first.kind == "drained" else first.summary
-    return Cause(cause_kind=first.kind, cause=cause, reason=reason, culprit=first.culprit)
+    return Cause(cause_kind=first.kind, cause=first.summary, reason=reason, culprit=first.culprit)
 
 
 def _json(value: object) -> str:

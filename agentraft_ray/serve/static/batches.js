@@ -13,6 +13,7 @@ const MAX_COLUMNS = 21; // as many as the server sends for one row
 const POLL_MS = 2000;
 const IDLE_FACTOR = 10; // Reload after ten times the duration of the last read.
 const EXPERIMENT = /--exp-[0-9a-f]{12}$/; // An experiment has no inbox and no audit.
+const CAUSE_NAMES = new Map([["", "unknown"], ["drained", "not resumed yet"]]);
 const NO_FILTER = { status: null, cause: null, outcome: null, blocked: null, wrong: null };
 // The status whose color each outcome has, and its meaning.
 const OUTCOMES = {
@@ -292,7 +293,7 @@ class BatchPage {
       return h("li", {}, h("button", {
         type: "button", class: "cause", "data-key": `${status} ${cause}`, "aria-pressed": String(isShown),
         onclick: () => this.show(isShown ? { status: null, cause: null } : { status, cause }),
-      }, h("strong", { class: "amount" }, number(rows)), h("span", { class: "name" }, cause || "unknown"), badge(status), h("span", { class: "dim example", title: example }, example)),
+      }, h("strong", { class: "amount" }, number(rows)), h("span", { class: "name" }, CAUSE_NAMES.get(cause) ?? cause), badge(status), h("span", { class: "dim example", title: example }, example)),
       isShown && h("p", { class: "notice" }, example));
     };
     const scrolled = this.causes.querySelector("ul")?.scrollTop ?? 0;
