@@ -534,7 +534,7 @@ def _print_waits(printer: Printer, view: RunView) -> None:
         printer.line(f"waits for {describe_waits(reasons)}{since}".replace("\n", " "))
     if view.status == "running" and not view.owner_alive:
         printer.line(
-            "owner     none; a server or cluster that serves this pipeline will resume the run"
+            "owner     none; the run continues in its own program, or a server with its pipeline"
         )
     waits = (*view.waits, *view.child_waits)
     if (

@@ -331,10 +331,10 @@ async def list_runs(
     `pipeline` names theirs.
     """
     if run_id:
-        return show_list(await services.client.summaries(run_id))
+        return await show_list(services.client, await services.client.summaries(run_id))
     wanted = RunFilter(frozenset(status or ()), pipeline, text, has_evaluations=bool(pipeline))
     page = await services.client.page(wanted, limit=limit, after=after)
-    return show_list(page.runs, page.next)
+    return await show_list(services.client, page.runs, page.next)
 
 
 @run_router.get("/{run_id}", response_model=ShownRun, responses=problems(404, 410))

@@ -2,7 +2,7 @@
 
 import dataclasses
 import re
-from collections.abc import Iterable
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -13,11 +13,12 @@ from agentraft_ray._result import RunStatusName
 from agentraft_ray._util.identity import CHILD_RUN_ID
 from agentraft_ray.batch._status import read_status
 from agentraft_ray.client import Client, RunSummary, RunView
+from agentraft_ray.client._summaries import live_metas
 from agentraft_ray.errors import BatchNotFound
 
 __all__ = ["ShownList", "ShownRun", "show_list", "show_run"]
 
-type ShownStatus = RunStatusName | Literal["sent_back"]
+type ShownStatus = RunStatusName | Literal["sent_back", "interrupted"]
 
 # The start of this message is the same for most failed runs, and would fill a list's column.
 _EXHAUSTED = re.compile(
@@ -32,7 +33,8 @@ class ShownSummary(RunSummary):
 
     Attributes:
         shown_status: The status, or "sent_back" for a checked node that has blamed an earlier node.
-            Its own run counts as failed, even if its graph repairs the error.
+            Its own run counts as failed, even if its graph repairs the error. A running run whose
+            owner has no lease is "interrupted".
         brief_error: The step and the cause of `error`, or "".
     """
 
@@ -61,10 +63,19 @@ class ShownRun(RunView):
     stall: str
 
 
-def show_list(runs: Iterable[RunSummary], cursor: str | None = None) -> ShownList:
+async def show_list(
+    client: Client, runs: Sequence[RunSummary], cursor: str | None = None
+) -> ShownList:
     """Return a page of the list of runs."""
+    metas = await live_metas(client.store, [run.run_id for run in runs if run.status == "running"])
+    owners = {run_id: meta.token.owner for run_id, meta in metas if meta.status == "open"}
+    dead = {owner for owner in set(owners.values()) if not await client.store.lease_alive(owner)}
     listed = (
-        ShownSummary(**_values(run, RunSummary), shown_status=_status(run), brief_error=_brief(run))
+        ShownSummary(
+            **_values(run, RunSummary),
+            shown_status="interrupted" if owners.get(run.run_id) in dead else _status(run),
+            brief_error=_brief(run),
+        )
         for run in runs
     )
     return ShownList(tuple(listed), cursor)
@@ -78,7 +89,8 @@ async def show_run(client: Client, run: RunView) -> ShownRun:
         with suppress(BatchNotFound):
             batch = await read_status(client, BatchTable(client.logs, run.batch))
             stall = batch.reason if batch.state == "running" else ""
-    return ShownRun(**_values(run, RunView), shown_status=_status(run), stall=stall)
+    status = "interrupted" if run.status == "running" and not run.owner_alive else _status(run)
+    return ShownRun(**_values(run, RunView), shown_status=status, stall=stall)
 
 
 def _status(run: RunSummary) -> ShownStatus:

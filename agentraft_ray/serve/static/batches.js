@@ -3,7 +3,7 @@
 import { readQuery, writeQuery } from "./address.js";
 import { download, get, pause, post, session } from "./api.js";
 import { isStalled, keepReading, table } from "./boards.js";
-import { courseCharts, courseLegend } from "./course.js";
+import { courseCharts, courseLegend, courseNote } from "./course.js";
 import { ago, ask, badge, count, duration, field, h, keepingFocus, labelOf, loading, money, number, replace, reviewLink, runLink, toast } from "./dom.js";
 
 const STATUSES = ["succeeded", "failed", "cancelled", "waiting", "running", "pending"];
@@ -49,7 +49,7 @@ const SORTS = { position: "#", id: "id", status: "status", attempts: "attempts",
 const ACTIONS = {
   retry: { label: "Retry", done: "Queued", statuses: ["failed", "cancelled", "waiting"], about: "Committed steps are kept, and no effect runs twice. An output or question that waits for a human is discarded." },
   accept: { label: "Accept", done: "Accepted", statuses: ["waiting"], about: "The outputs and step starts that these rows are waiting on are accepted. This page may show only the beginning of an output. Disagreements and questions are skipped. So are outputs with a finding, unless you select all rows of their cause and give a note." },
-  cancel: { label: "Cancel", done: "Cancelled", statuses: ["pending", "running", "waiting"], about: "Effects that have happened are not undone. A cancelled row can be retried." },
+  cancel: { label: "Cancel", done: "Cancelled", statuses: ["pending", "running", "waiting"], about: "Effects that have happened are not undone. An open question about an effect leaves the inbox, although that effect may have happened. A cancelled row can be retried." },
 };
 
 export async function batchesPage(main, signal) {
@@ -138,7 +138,7 @@ class BatchPage {
     const { updated_at: at, cost } = this.batch;
     const { periods } = await get(`${this.path}/course`, this.signal);
     this.chartedAt = at;
-    replace(this.course, h("div", { class: "row" }, h("h2", { class: "grow" }, "Results over time"), periods.length > 0 && courseLegend()), courseCharts(periods, cost));
+    replace(this.course, h("div", { class: "row" }, h("h2", { class: "grow" }, "Results over time"), periods.length > 0 && courseLegend()), courseCharts(periods, cost), periods.length > 0 && courseNote());
   }
 
   async changePause(action) {

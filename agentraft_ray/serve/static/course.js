@@ -2,7 +2,7 @@
 
 import { clock, count, h, number, s } from "./dom.js";
 
-const ENDINGS = { passed: ["succeeded", "passed"], waiting: ["waiting", "sent to review"], failed: ["failed", "failed"] };
+const ENDINGS = { passed: ["succeeded", "passed the checks"], waiting: ["waiting", "doubted by a check"], failed: ["failed", "failed"] };
 const GAP = 0.12; // between two bars, as a share of the width of a full period
 const TICKS = 4;
 const MIN_TICK_SHARE = 0.2; // The part of the axis that a label needs. A phone shows every second label.
@@ -43,6 +43,10 @@ export function courseCharts(periods, cost) {
       return [caption(measure.title, measure.text(most)), chart("measure", measure.title, (period) => bar(period, 1 - height(period), height(period), "running"))];
     }),
     h("span", { class: "dim caption" }, "Rows run"), axis(placed));
+}
+
+export function courseNote() {
+  return h("p", { class: "dim" }, "A row counts when it first stops. It has passed the checks if it only waits for an approval or an answer.");
 }
 
 export function courseLegend() {

@@ -21,6 +21,7 @@ const REASON_CHARS = 500;
 const MAX_REASONS = 3;
 const NO_OUTPUT = {
   running: "No output yet. The run is in progress.",
+  interrupted: "No output yet. The run has stopped with its process.",
   waiting: "No output yet. The run is waiting.",
   failed: "No output. The run failed.",
   sent_back: "No output. This node has blamed an earlier node. Its parent shows what followed.",
@@ -175,7 +176,7 @@ class RunPage {
       run.forked_from ? ["Forked from", h("a", { href: runLink(run.forked_from) }, run.forked_from)] : null,
       run.parent ? ["Parent", h("a", { href: runLink(run.parent) }, run.parent)] : null,
       run.waiting_for.length ? ["Waiting for", waitingFor(run)] : null,
-      run.status === "running" && !run.owner_alive ? ["Owner", "None. A server or cluster that serves this pipeline will resume the run."] : null,
+      run.shown_status === "interrupted" ? ["Owner", "None. The run continues when its own program runs again, or a server that has its pipeline."] : null,
     ].filter(Boolean);
     const mayOperate = session.may("operate");
     replace(this.head,
@@ -303,7 +304,8 @@ class RunPage {
   }
 
   async cancel() {
-    const values = await ask(`Cancel ${this.runId}?`, [h("p", {}, "No more steps will run. Committed outputs are kept, and effects are not undone. You can retry or fork the run later.")],
+    const { batch, row_id: row } = this.run;
+    const values = await ask(`Cancel ${batch && row ? `the row ${row} of ${batch}` : this.runId}?`, [h("p", {}, "No more steps will run. Committed outputs are kept, and effects are not undone. An open question about an effect leaves the inbox, although that effect may have happened. You can retry or fork the run later.")],
       { yes: "Cancel the run", no: "Back", danger: true });
     if (!values) return;
     try {

@@ -225,3 +225,28 @@ def test_page_has_the_words_of_the_command_line() -> None:
     script = (Path(agentraft_ray.__file__).parent / "serve/static/batches.js").read_text()
     assert {*BOTTLENECK_TEXTS} == {*get_args(Bottleneck)}
     assert all(f'{name}: "{text}",' in script for name, text in BOTTLENECK_TEXTS.items())
+
+
+def test_run_of_a_killed_process_is_not_shown_as_running(
+    page: Page, serve: Callable[..., Threaded]
+) -> None:
+    threaded, bank = serve(drives=False), Bank()
+    store = threaded.server.services.client.store
+
+    async def is_never_alive(owner: str) -> bool:
+        return False
+
+    with entered(threaded, coordinator_of(Step("pay", bank.pay), store=store)) as shop:
+        running = threaded.run(bank.start(batch_of(shop, tickets(ROWS), max_concurrency=2)))
+        page.driver.get(f"{threaded.server.address.link}#/runs")
+        page.until("return document.querySelectorAll('.state .is-running').length === 2")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(store, "lease_alive", is_never_alive)
+            page.driver.refresh()
+            page.until("return document.querySelectorAll('.state .is-interrupted').length === 2")
+            page.click(".run:has(.is-interrupted) a.id")
+            page.wait_for_text("No output yet. The run has stopped with its process.")
+            page.click("#cancel")
+            page.wait_for_text("Cancel the row ")
+        running.get_loop().call_soon_threadsafe(running.cancel)
+        running.get_loop().call_soon_threadsafe(bank.opened.set)
