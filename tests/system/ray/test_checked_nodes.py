@@ -83,6 +83,7 @@ async def test_batch_repairs_the_nodes_of_each_row(cluster):
     assert model.calls == Counter(a=8, b=8, c=8)
 
 
+@trials.allows_warning
 @pytest.mark.parametrize("seed", trials.list_seeds(range(6)))
 async def test_generated_graph_agrees_with_langgraph(cluster, seed):
     script = trials.Script()

@@ -400,7 +400,9 @@ class Generator:
             if ending == "command":
                 return Command(update={"messages": [reply], "notes": [f"{key} {text}"]})
             state["messages"].append(reply)
-            return Command(update={"messages": find_objects(state), "order": state["order"]})
+            # LangGraph converts an inserted dict twice, so its message would return as a duplicate.
+            messages = [message for message in find_objects(state) if message.type != "system"]
+            return Command(update={"messages": messages, "order": state["order"]})
 
         return declare_tool(work, choose([0, 1]), uses_store=uses_store)
 

@@ -14,6 +14,7 @@ from tests.agents.langgraph.generated import trials  # noqa: E402
 FORMER_FAILURES = (29, 51, 1131, 2171, 6089)
 
 
+@trials.allows_warning
 @pytest.mark.parametrize("seed", trials.list_seeds([*range(10), *FORMER_FAILURES]))
 async def test_graph_agrees_with_langgraph(seed):
     script = trials.Script()

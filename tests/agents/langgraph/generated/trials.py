@@ -7,6 +7,7 @@ import random
 from collections import Counter
 from contextlib import suppress
 
+import pytest
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
 from openai import AsyncOpenAI
@@ -30,6 +31,8 @@ SCENARIOS = ("kill", "release", "rejection", "blame", "edit")
 OMITTED = {"blame": ("store",)}  # A rollback does not undo writes to the store.
 # The places at which a row stands when its checks are edited, apart from its interrupts.
 STOPS = ("end", "start of node", "update", "output", "failure", "kill")
+# LangChain warns about the runtime of a Pydantic state. As an error, that would fail the tool.
+allows_warning = pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 
 
 def list_seeds(default):
