@@ -12,7 +12,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import cache, cached_property, partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -68,8 +68,6 @@ from agentraft_ray.telemetry._tracing import tracing
 
 __all__ = ["LoadDefinition", "LoggedOutputs", "LoggedRuns", "OpenStore", "Request", "RequestActor"]
 
-
-T = TypeVar("T")
 
 LoadDefinition = Callable[[bytes], CompiledPipeline]
 OpenStore = Callable[[bytes], RunStore]
@@ -598,7 +596,7 @@ class RequestActor(ControlledActor):
         """Start a request and return an awaitable that processes it."""
         raise NotImplementedError
 
-    def _in_span(
+    def _in_span[T](
         self, name: str, request: Request, work: Awaitable[T], flaw: Callable[[T], str]
     ) -> Awaitable[T]:
         """Wrap `work` in a span if the request has a trace context and tracing is enabled."""
@@ -700,7 +698,7 @@ class RequestActor(ControlledActor):
             request.cached.task = task
         return task, parents
 
-    async def _read(self, read: Callable[[], T]) -> T:
+    async def _read[T](self, read: Callable[[], T]) -> T:
         """Run a blocking store read in a thread, with a timeout of a few seconds.
 
         The timeout raises `StoreUnavailable`, so that the request can go to an actor that can reach
@@ -708,7 +706,7 @@ class RequestActor(ControlledActor):
         """
         return await self._with_timeout(runtime_threads.run(read))
 
-    async def _with_timeout(self, read: Awaitable[T], records: int = 1) -> T:
+    async def _with_timeout[T](self, read: Awaitable[T], records: int = 1) -> T:
         """Await a store read, with a timeout that grows with the number of records.
 
         Raises:

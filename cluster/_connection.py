@@ -12,7 +12,7 @@ from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline
 from agentraft_ray._core.engine.connection import NO_OWNER, SUSPEND_S, RunPartition, Submitted
@@ -35,7 +35,6 @@ from agentraft_ray.limits import Budget
 
 __all__ = ["ClusterConnection"]
 
-T = TypeVar("T")
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -306,7 +305,7 @@ class ClusterConnection:
         if not work.cancelled():
             work.exception()  # The caller that awaits the handle receives the exception.
 
-    async def call(self, work: Coroutine[Any, Any, T]) -> T:
+    async def call[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the cluster's event loop and await its result."""
         try:
             check_main_guard()
@@ -363,7 +362,7 @@ class ClusterConnection:
     async def notify_changed(self, run_id: str, *, created: bool = False) -> None:
         """Ignore a change to a run, because its owner learns of it from its command queue."""
 
-    def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
+    def block_on[T](self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
         """Run a coroutine on the cluster's event loop and block until it returns."""
         with exit_on_stop_signals():
             return self.cluster.background.run(work, wait_s=SUSPEND_S)

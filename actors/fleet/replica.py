@@ -10,7 +10,7 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import ray
 from ray.exceptions import RayError
@@ -29,7 +29,6 @@ from agentraft_ray.taxonomy import VerifierFault
 
 __all__ = ["Replica"]
 
-T = TypeVar("T")
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -87,7 +86,7 @@ class Replica:
         """Return the response to a Chat Completions request."""
         return await self._answer(self._server.chat(settings, body))
 
-    async def _answer(self, request: Awaitable[T]) -> T:
+    async def _answer[T](self, request: Awaitable[T]) -> T:
         self._change_depth(1)
         try:
             result = await request

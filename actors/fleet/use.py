@@ -9,7 +9,6 @@ import logging
 import secrets
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from agentraft_ray._serving.settings import EngineSettings, not_ready
 from agentraft_ray.actors.fleet.applications import Applications
@@ -19,7 +18,6 @@ from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = ["ModelUse"]
 
-T = TypeVar("T")
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -61,7 +59,7 @@ class ModelUse:
         self._has_new_model = asyncio.Event()
         self._reporter: asyncio.Task[None] | None = None
 
-    async def run(
+    async def run[T](
         self, engine: EngineSettings, send: Callable[[], Awaitable[T]]
     ) -> T | VerifierFault:
         """Return the result of `send` once the model runs, or a fault if it cannot start.

@@ -10,7 +10,6 @@ Only encoded bytes are cached, so every step decodes its own copy.
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -23,8 +22,6 @@ MAX_BYTES = 64 * 1024 * 1024  # The limit for each channel.
 _EVICT_ABOVE = 0.75  # A fraction of `MAX_BYTES`. The rest is for the outputs of running steps.
 _ENTRY_BYTES = 250  # The overhead of one cached value.
 _TASK = b""  # The task's key among the digests of an index entry.
-
-R = TypeVar("R", bound=StepRequest | VerdictRequest)
 
 
 class CachedRun:
@@ -68,7 +65,7 @@ class CachedRun:
             if digest in self._outputs:
                 self.committed[step] = self._outputs[digest]
 
-    def complete(self, request: R) -> R:
+    def complete[R: StepRequest | VerdictRequest](self, request: R) -> R:
         """Return the request with its omitted data filled in from the cache."""
         parents = tuple([(step, self.committed.get(step, data)) for step, data in request.parents])
         return replace(request, task=self.task, parents=parents)
@@ -124,7 +121,7 @@ class CacheIndex:
             return 0
         return sum([entry.sizes.get(digest, 0) for digest in (_TASK, *request.caching.digests)])
 
-    def trim(self, request: R) -> R:
+    def trim[R: StepRequest | VerdictRequest](self, request: R) -> R:
         """Return the request without the data that the peer has already cached.
 
         The data that stays in the request is recorded as sent.

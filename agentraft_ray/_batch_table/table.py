@@ -39,7 +39,7 @@ import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -76,9 +76,6 @@ __all__ = [
     "key_of",
     "seal_batches",
 ]
-
-
-T = TypeVar("T")
 
 
 AUDIT_SAMPLE = "audit.sample"
@@ -535,7 +532,7 @@ class BatchTable:
         """Prevent the creation of another batch with this name."""
         await self._logs.store.write_table(f"erased.{self.name}", b"", b"erased", {})
 
-    async def transact(
+    async def transact[T](
         self, work: Callable[[Transaction], Awaitable[T]], positions: Iterable[int] = ()
     ) -> T:
         """Call `work` on the counters and some rows, and write its changes. Retry on a conflict."""
@@ -691,7 +688,7 @@ class BatchTable:
 
         return await self.transact(work)
 
-    async def share(self, work: Callable[[Transaction], T], positions: Sequence[int]) -> T:
+    async def share[T](self, work: Callable[[Transaction], T], positions: Sequence[int]) -> T:
         """Run `work` in a transaction that concurrent calls share, in the order of the calls.
 
         Like `transact`, this retries on a conflict. `work` is applied even if the caller is

@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import cache, partial
-from typing import Any, TypeVar
+from typing import Any
 
 from agentraft_ray._files.media_types import EXTENSIONS, PDF, Attachment
 from agentraft_ray._providers.attachments import Content, text_in
@@ -34,7 +34,6 @@ from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = ["BedrockClient", "open_client"]
 
-T = TypeVar("T")
 
 _THREAD_IDLE_S = 1.0  # The idle timeout is short, so that a run leaves no thread behind.
 
@@ -133,7 +132,7 @@ class BedrockClient:
         with closing(self._sdk.converse_stream(**request)["stream"]) as stream:
             return list(stream)
 
-    async def _run(self, call: Callable[[], T]) -> T:
+    async def _run[T](self, call: Callable[[], T]) -> T:
         """Make a call in a thread, which stops reading at the deadline or the size limit."""
 
         def call_limited() -> T:

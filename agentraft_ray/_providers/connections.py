@@ -12,7 +12,7 @@ import contextvars
 from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from agentraft_ray._providers.attachments import FileLoader
 from agentraft_ray._providers.endpoint import Endpoint, EndpointGuard, LocalGuard
@@ -37,7 +37,6 @@ __all__ = [
     "loop_connections",
 ]
 
-T = TypeVar("T")
 
 _EXIT_TIMEOUT_S = 1.0  # A step that blocks the event loop must not keep the program from ending.
 
@@ -119,7 +118,7 @@ class ProviderConnections:
             found.add_done_callback(lambda creation: self._forget_failed(key, creation))
         return found
 
-    async def use(
+    async def use[T](
         self,
         key: Hashable,
         make: Callable[[], Awaitable[ProviderClient]],

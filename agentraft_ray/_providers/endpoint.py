@@ -6,7 +6,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import ExitStack
-from typing import Literal, Protocol, TypeVar
+from typing import Literal, Protocol
 
 from msgspec.structs import replace
 
@@ -25,7 +25,6 @@ from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = ["Endpoint", "EndpointGuard", "LocalGuard", "Outcome", "send_limited"]
 
-T = TypeVar("T")  # the type of a successful response
 Outcome = Literal["success", "failure", "released"]
 
 _FAILURES = frozenset(
@@ -121,7 +120,7 @@ class Endpoint:
     def window(self, size: int) -> None:
         self._connections.overrides[self.name] = RateLimit(max_concurrency=size)
 
-    async def ask(
+    async def ask[T](
         self,
         guard: EndpointGuard,
         send: Callable[[float], Awaitable[T | VerifierFault]],
@@ -152,7 +151,7 @@ class Endpoint:
                 left_s,
             )
 
-    async def _send(
+    async def _send[T](
         self,
         guard: EndpointGuard,
         send: Callable[[float], Awaitable[T | VerifierFault]],
@@ -237,7 +236,7 @@ class Endpoint:
 
     # --- responses ---
 
-    async def _in_time(
+    async def _in_time[T](
         self, send: Callable[[float], Awaitable[T | VerifierFault]], timeout_s: float
     ) -> T | VerifierFault:
         try:
@@ -252,7 +251,7 @@ class Endpoint:
                 self.name,
             )
 
-    def _record_response(
+    def _record_response[T](
         self, guard: EndpointGuard, answer: T | VerifierFault
     ) -> tuple[T | VerifierFault, Outcome]:
         """Update the endpoint's state from a response.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import importlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from functools import partial
-from typing import Any, Literal, NamedTuple, Protocol, TypeVar
+from typing import Any, Literal, NamedTuple, Protocol
 
 from agentraft_ray._providers import send_once, use_client
 from agentraft_ray._providers.attachments import Content
@@ -34,7 +34,6 @@ __all__ = [
     "select_pricing",
 ]
 
-T = TypeVar("T")
 
 CLOCK_SKEW_S = 900
 """The amount by which our clock may be ahead of the provider's."""
@@ -122,7 +121,7 @@ class JobClients:
     def __init__(self) -> None:
         self._connections = ProviderConnections()
 
-    async def call(self, config: ProviderConfig, work: Callable[[JobApi], Awaitable[T]]) -> T:
+    async def call[T](self, config: ProviderConfig, work: Callable[[JobApi], Awaitable[T]]) -> T:
         """Return the result of `work` on the server and with the key of `config`."""
         api = job_api(config.provider)
 
@@ -138,7 +137,7 @@ class JobClients:
         """Send one request outside a job, and learn its format. See `send_once`."""
         return await self._use(config, partial(send_once, config, system, user))
 
-    async def _use(self, config: ProviderConfig, work: Callable[[Any], Awaitable[T]]) -> T:
+    async def _use[T](self, config: ProviderConfig, work: Callable[[Any], Awaitable[T]]) -> T:
         with suspend_metering():
             return await use_client(config, work, self._connections)
 

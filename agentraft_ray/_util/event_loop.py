@@ -9,14 +9,13 @@ import inspect
 import os
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from agentraft_ray._util.blocking import default_executor
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 
 __all__ = ["EventLoopThread", "has_run_sync_loop", "run_sync_loop"]
 
-T = TypeVar("T")
 
 _SIGNAL_CHECK_S = 0.05
 
@@ -52,14 +51,14 @@ class EventLoopThread:
         """Whether the caller is on this loop's thread."""
         return threading.current_thread() is self._thread
 
-    def start(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+    def start[T](self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Schedule `work` and return its future. Raise StoreUnavailable after `stop`."""
         if self._is_stopped:
             work.close()
             raise StoreUnavailable(self._stopped)
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
-    def _start_and_signal(
+    def _start_and_signal[T](
         self, work: Coroutine[Any, Any, T], on_end: Callable[[], None]
     ) -> concurrent.futures.Future[T]:
         """Like `start`, but call `on_end` once the work has ended or will never begin."""
@@ -82,7 +81,7 @@ class EventLoopThread:
         future.add_done_callback(check_after_first_step)
         return future
 
-    def run(
+    def run[T](
         self, work: Coroutine[Any, Any, T], timeout_s: float | None = None, *, wait_s: float = 0.0
     ) -> T:
         """Run `work` and block until it returns its result.
@@ -113,7 +112,7 @@ class EventLoopThread:
             ended.wait(wait_s)
             raise
 
-    async def wait(self, work: Coroutine[Any, Any, T], *, wait_s: float = 0.0) -> T:
+    async def wait[T](self, work: Coroutine[Any, Any, T], *, wait_s: float = 0.0) -> T:
         """Run `work` and await its result from the caller's loop.
 
         Cancelling the call cancels the work, which then has `wait_s` seconds to finish.

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any, SupportsIndex, TypeVar
-
-T = TypeVar("T", bound=tuple[Any, ...])
+from typing import Any, SupportsIndex
 
 
 class _Unloaded(Sequence[Any]):
@@ -62,7 +60,7 @@ def _after_loading(name: str) -> Any:
     return call
 
 
-class LazyList(list[T]):
+class LazyList[T: tuple[Any, ...]](list[T]):
     """A real list with the tuples of a sequence, each of which is read at most once.
 
     Indexing and iteration load only the items that they return. Other operations load all items.

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from copy import copy
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from typing import Any, NamedTuple
 from weakref import WeakSet, WeakValueDictionary
 
 from agentraft_ray._util.running_step import assigned, starts_shared_threads
@@ -26,8 +26,6 @@ from agentraft_ray._util.tracebacks import describe_exception
 
 __all__ = ["ThreadPool"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _IDLE_TIMEOUT_S = 5.0
 
@@ -87,7 +85,7 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
         self._backlog: deque[_Job] = deque()
         self._loop_calls = WeakValueDictionary[int, _LoopCalls]()
 
-    async def run(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function in a thread, with a copy of the caller's context variables.
 
         Cancellation does not stop a call that is already running.
@@ -99,7 +97,7 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
         result: T = await calls.add(work)
         return result
 
-    def submit(
+    def submit[**P, T](
         self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> concurrent.futures.Future[T]:
         """Schedule a call and return its future.

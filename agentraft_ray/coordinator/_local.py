@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline
 from agentraft_ray._core.engine.connection import NO_OWNER, SUSPEND_S, Submitted
@@ -66,8 +66,6 @@ from agentraft_ray.telemetry._tracing import current_trace
 __all__ = ["LocalConnection"]
 
 _log = logging.getLogger("agentraft_ray")
-
-T = TypeVar("T")
 
 
 class _Host:
@@ -701,7 +699,7 @@ class LocalConnection:
             passive=is_background and task is None,
         )
 
-    async def call(self, work: Coroutine[Any, Any, T]) -> T:
+    async def call[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Open the store on the running event loop, and then await `work`."""
         with contextlib.closing(work):
             await self._open()
@@ -737,7 +735,7 @@ class LocalConnection:
             elif created and meta.status != "finished" and self._known.get(run_id) is None:
                 self._known.remember(run_id, Acknowledged(meta.token, meta.index, meta.head))
 
-    def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
+    def block_on[T](self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
         """Run a coroutine to completion on this process's long-lived background event loop."""
         with contextlib.suppress(RuntimeError):
             asyncio.get_running_loop()  # Raises RuntimeError if no loop is running.
@@ -750,7 +748,7 @@ class LocalConnection:
         with exit_on_stop_signals():
             return run_sync_loop().run(self._close_after(work), wait_s=SUSPEND_S)
 
-    async def _close_after(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _close_after[T](self, work: Coroutine[Any, Any, T]) -> T:
         state = self._state()
         state.blocked += 1
         try:

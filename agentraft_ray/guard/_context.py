@@ -7,7 +7,7 @@ import inspect
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, overload
 
 from agentraft_ray._util.blocking import maybe_await, user_threads
 from agentraft_ray._util.outages import outage_of
@@ -24,9 +24,6 @@ from agentraft_ray.pipeline import Task
 from agentraft_ray.trace import TracedCall
 
 __all__ = ["GuardTrace", "Read", "ReadLog", "SyncGuardTrace"]
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class Read(NamedTuple):
@@ -167,11 +164,11 @@ class GuardTrace(_BaseTrace):
     """
 
     @overload
-    def read(
+    def read[**P, T](
         self, fn: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, T]: ...
     @overload
-    def read(
+    def read[**P, T](
         self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, T]: ...
     def read(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -229,11 +226,11 @@ if TYPE_CHECKING:
         """
 
         @overload
-        def read(
+        def read[**P, T](
             self, fn: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
         ) -> T: ...
         @overload
-        def read(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+        def read[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
         def read(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any: ...
 
 else:

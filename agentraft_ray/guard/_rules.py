@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Literal, TypeVar, cast, overload
+from typing import Any, Literal, cast, overload
 
 from agentraft_ray._providers.callers import suspend_metering
 from agentraft_ray._util.blocking import in_thread, is_async, maybe_await
@@ -43,8 +43,6 @@ from agentraft_ray.verifier._combined import verdict_timeout_s
 
 __all__ = ["DeclaredEffect", "Guard", "RuleOutcome", "RuleVerdict", "blocked_error", "effect_of"]
 
-F = TypeVar("F", bound=Callable[..., Any])
-V = TypeVar("V", bound=Verifier)
 
 RuleOutcome = Literal["pass", "block", "error", "abstain", "unavailable"]
 
@@ -332,7 +330,7 @@ class Guard:
         return name in self._verifiers or name in self._tracing
 
     @overload
-    def effect(
+    def effect[F: Callable[..., Any]](
         self,
         function: F,
         /,
@@ -345,7 +343,7 @@ class Guard:
         atomic: bool = False,
     ) -> F: ...
     @overload
-    def effect(
+    def effect[F: Callable[..., Any]](
         self,
         /,
         *,
@@ -444,11 +442,15 @@ class Guard:
         return wrapper
 
     @overload
-    def before(self, tool: object, /, *, name: str | None = None) -> Callable[[F], F]: ...
+    def before[F: Callable[..., Any]](
+        self, tool: object, /, *, name: str | None = None
+    ) -> Callable[[F], F]: ...
     @overload
-    def before(self, tool: object, rule: V, /, *, name: str | None = None) -> V: ...
+    def before[V: Verifier](self, tool: object, rule: V, /, *, name: str | None = None) -> V: ...
     @overload
-    def before(self, tool: object, rule: F, /, *, name: str | None = None) -> F: ...
+    def before[F: Callable[..., Any]](
+        self, tool: object, rule: F, /, *, name: str | None = None
+    ) -> F: ...
     def before(self, tool: object, rule: Any = ..., /, *, name: str | None = None) -> Any:
         """Add a rule that each call of a tool must pass. Without `rule`, return a decorator.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, TypeVarTuple, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 
 from agentraft_ray.pipeline._context import BaseContext, StepContext
 from agentraft_ray.pipeline._operations import (
@@ -17,9 +17,6 @@ from agentraft_ray.pipeline._operations import (
     KeyedEffect,
 )
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
-
 if TYPE_CHECKING:
 
     @dataclass
@@ -30,7 +27,7 @@ if TYPE_CHECKING:
         """
 
         @overload
-        def call(
+        def call[*Ts, T](
             self,
             fn: Callable[[*Ts], Awaitable[T]],
             /,
@@ -39,7 +36,7 @@ if TYPE_CHECKING:
             **options: Unpack[CallOptions],
         ) -> T: ...
         @overload
-        def call(
+        def call[*Ts, T](
             self,
             fn: Callable[[*Ts], T],
             /,
@@ -48,7 +45,7 @@ if TYPE_CHECKING:
             **options: Unpack[CallOptions],
         ) -> T: ...
         @overload
-        def call(
+        def call[T](
             self,
             fn: Callable[..., Awaitable[T]],
             /,
@@ -57,7 +54,7 @@ if TYPE_CHECKING:
             **options: Unpack[CallOptions],
         ) -> T: ...
         @overload
-        def call(
+        def call[T](
             self,
             fn: Callable[..., T],
             /,
@@ -69,7 +66,7 @@ if TYPE_CHECKING:
             """Call a function and record its outcome. See `StepContext.call`."""
 
         @overload
-        def once(
+        def once[*Ts, T](
             self,
             name: str,
             fn: Callable[[*Ts], Awaitable[T]],
@@ -81,7 +78,7 @@ if TYPE_CHECKING:
             guard: EffectGuard | None = None,
         ) -> T: ...
         @overload
-        def once(
+        def once[*Ts, T](
             self,
             name: str,
             fn: Callable[[*Ts], T],
@@ -93,7 +90,7 @@ if TYPE_CHECKING:
             guard: EffectGuard | None = None,
         ) -> T: ...
         @overload
-        def once(
+        def once[*Ts, T](
             self,
             name: str,
             fn: KeyedEffect[*Ts, Awaitable[T]] | Callable[[*Ts, str], Awaitable[T]],
@@ -106,7 +103,7 @@ if TYPE_CHECKING:
             guard: EffectGuard | None = None,
         ) -> T: ...
         @overload
-        def once(
+        def once[*Ts, T](
             self,
             name: str,
             fn: KeyedEffect[*Ts, T] | Callable[[*Ts, str], T],
@@ -119,7 +116,7 @@ if TYPE_CHECKING:
             guard: EffectGuard | None = None,
         ) -> T: ...
         @overload
-        def once(
+        def once[T](
             self,
             name: str,
             fn: Callable[..., Awaitable[T]],
@@ -132,7 +129,7 @@ if TYPE_CHECKING:
             guard: EffectGuard | None = None,
         ) -> T: ...
         @overload
-        def once(
+        def once[T](
             self,
             name: str,
             fn: Callable[..., T],
@@ -157,7 +154,9 @@ if TYPE_CHECKING:
             **settings: Unpack[AskOptions],
         ) -> str: ...
         @overload
-        def ask(self, question: str, *, schema: type[T], **settings: Unpack[AskOptions]) -> T: ...
+        def ask[T](
+            self, question: str, *, schema: type[T], **settings: Unpack[AskOptions]
+        ) -> T: ...
         @overload
         def ask(self, question: str, *, schema: object, **settings: Unpack[AskOptions]) -> Any: ...
         def ask(self, *_: Any, **__: Any) -> Any:
@@ -165,7 +164,7 @@ if TYPE_CHECKING:
             ...
 
         @overload
-        def run(
+        def run[T](
             self,
             child: Child,
             inputs: ChildInputs = None,

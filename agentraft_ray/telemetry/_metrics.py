@@ -7,7 +7,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 from agentraft_ray._core.protocol.data.calls import GuardCheck
 from agentraft_ray._core.protocol.data.plan import Plan
@@ -293,8 +293,6 @@ def exported_names(metric: Metric, prefix: str = "ray_") -> tuple[str, ...]:
 MAX_SERIES: Final = 2_000
 OTHER: Final = "other"
 
-S = TypeVar("S")
-
 
 class Series:
     """The current value of a counter or gauge for one set of labels."""
@@ -400,7 +398,7 @@ class Meter:
                 lines += [f"# HELP {name} {metric.about}", f"# TYPE {name} {metric.kind}", *series]
         return "\n".join(lines) + "\n" if lines else ""
 
-    def _get_or_create(
+    def _get_or_create[S](
         self,
         known: dict[tuple[str, tuple[str, ...]], S],
         metric: Metric,

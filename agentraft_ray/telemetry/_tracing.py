@@ -6,7 +6,7 @@ import re
 import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from agentraft_ray._core.protocol.data.messages import RunStep, VerdictReturned, Verify
 from agentraft_ray._core.protocol.data.plan import Plan
@@ -179,7 +179,7 @@ class RunTrace:
         if span is not None:
             span.add_event(names.WORKER_LOST)
 
-    async def within(self, command: RunStep | Verify, work: Awaitable[T]) -> T:
+    async def within[T](self, command: RunStep | Verify, work: Awaitable[T]) -> T:
         """Await the work for a command, with the command's span as the current span."""
         span = (
             self._verdicts.get(command.call.number)
@@ -454,8 +454,6 @@ def _cost_attributes(cost: Cost) -> dict[str, float]:
     return usage
 
 
-T = TypeVar("T")
-
 # Exception messages may contain user data, so they are not recorded.
 _QUIET: dict[str, Any] = {"record_exception": False, "set_status_on_exception": False}
 
@@ -511,7 +509,7 @@ class Tracing:
         """Return the `RunTrace` for one ownership period of a run, under the span `root`."""
         return RunTrace(self._api, self._tracer, plan, run_id, root)
 
-    async def within(
+    async def within[T](
         self,
         name: str,
         parent: str,

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from agentraft_ray import _patches
 from agentraft_ray._providers.hooks.exchange import Exchange, ModelRequest, current_meter
@@ -20,8 +20,6 @@ from agentraft_ray.errors import BudgetExhausted
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 
 __all__ = ["CheckMeter", "without_check_meter"]
-
-T = TypeVar("T")
 
 
 class _Spending(Protocol):
@@ -62,7 +60,7 @@ class CheckMeter:
         self._exchanges: list[Exchange] = []
         self._exhausted: BudgetExhausted | None = None
 
-    async def run(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Return the result of the user's code.
 
         Raises:

@@ -8,7 +8,7 @@ import os
 from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from agentraft_ray import LLMVerifier, RulesVerifier, TieredVerifier, Verifier
 from agentraft_ray._providers import secrets_of
@@ -36,8 +36,6 @@ from benchmarks.harness.terminal import (
 LIVE_REPORTS = ("headline", "length")  # The other reports vary the simulated verifier.
 _FIRST_TRIES, _PAUSE_S = 3, 1.0
 _NO_VERDICT = (VerdictKind.ABSTAIN.value, VerdictKind.FAULT.value)
-
-T = TypeVar("T")
 
 
 async def run_live(
@@ -105,7 +103,7 @@ class Watched(Verifier):
         if self._failure is not None and not self._failure.done():
             self._failure.set_result(_error_message(verdict))
 
-    async def unless_unavailable(self, work: Awaitable[T]) -> T:
+    async def unless_unavailable[T](self, work: Awaitable[T]) -> T:
         """Await `work`, or cancel it and raise VerifierUnavailable if the model fails first."""
         self._failure = asyncio.get_running_loop().create_future()
         measuring = asyncio.ensure_future(work)

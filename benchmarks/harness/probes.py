@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -25,8 +25,6 @@ _ROOT = Path(__file__).resolve().parents[2]
 _PACKAGE = "agentraft_ray"
 _REPLY = "reply: "  # libraries print to standard output too
 _STOP_TIMEOUT_S = 60.0
-
-T = TypeVar("T")
 
 
 class Checkout(NamedTuple):
@@ -105,7 +103,7 @@ class Probe:
                     except subprocess.TimeoutExpired:
                         process.kill()
 
-    def measure(self, request: msgspec.Struct, result: type[T]) -> T:
+    def measure[T](self, request: msgspec.Struct, result: type[T]) -> T:
         """Request one measurement.
 
         Raises:
@@ -114,7 +112,7 @@ class Probe:
         print(msgspec.json.encode(request).decode(), file=self._process.stdin, flush=True)
         return self._reply(result)
 
-    def _reply(self, result: type[T]) -> T:
+    def _reply[T](self, result: type[T]) -> T:
         for line in self._process.stdout or ():
             if line.startswith(_REPLY):
                 return msgspec.json.decode(line.removeprefix(_REPLY), type=result)

@@ -12,7 +12,7 @@ import datetime as dt
 import random
 from collections import Counter
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from agentraft_ray import (
     Coordinator,
@@ -28,7 +28,6 @@ from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.evaluation import Audit, ComparisonAudit, ComparisonItem
 from agentraft_ray.verifier import RulesVerifier
 
-T = TypeVar("T")
 Kind = Literal["better", "equal", "clear gain"]
 KINDS: tuple[Kind, ...] = ("better", "equal", "clear gain")
 """A "clear gain" is 20 points on 200 rows, with all labels and without a selective retry."""
@@ -279,7 +278,7 @@ class _World:
         if self._history.corrects and output != _RIGHT and is_noticed:
             await self.versions[version].correct(run_id, _RIGHT, by="reviewer")
 
-    def _given(self, items: list[T]) -> list[T]:
+    def _given[T](self, items: list[T]) -> list[T]:
         """Return the items that the labellers get around to."""
         return items[: round(self._history.labelled * len(items))]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from agentraft_ray._core.engine.observers import EventHook
 from agentraft_ray._core.engine.window import OnWaiting
@@ -12,8 +12,6 @@ from agentraft_ray._core.protocol.data.values import TaskRecord
 from agentraft_ray._result import RunResult
 from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget
-
-T = TypeVar("T")
 
 NO_OWNER = (
     "The decision is stored, but run %s has no owner that applies it. Call resume for this run, or "
@@ -127,7 +125,7 @@ class ManagerConnection(Protocol):
     def follow(self, run_id: str, after: str | None) -> AsyncIterator[Event]:
         """Return the events of `Client.follow`, to be read inside `call`."""
 
-    async def call(self, work: Coroutine[Any, Any, T]) -> T:
+    async def call[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Await a call to the coordinator's client on an event loop where its store is open."""
 
     async def check_code(self) -> None:
@@ -142,7 +140,7 @@ class ManagerConnection(Protocol):
     async def notify_changed(self, run_id: str, *, created: bool = False) -> None:
         """Notify a manager in this process that the client has changed or created a run."""
 
-    def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
+    def block_on[T](self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
         """Run a coroutine to completion from synchronous code.
 
         `may_block_loop` allows this even if an event loop is running in the calling thread.

@@ -6,7 +6,7 @@ import asyncio
 import contextvars
 from collections.abc import Awaitable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -32,16 +32,15 @@ __all__ = [
     "in_background",
 ]
 
-P_co = TypeVar("P_co", bound=HostedPipeline, covariant=True)
 
 in_background = contextvars.ContextVar("agentraft_in_background", default=False)
 """Whether new runs have no caller that waits for them. Child runs inherit it from their parent."""
 
 
-class PipelineFinder(Protocol[P_co]):
+class PipelineFinder[P: HostedPipeline](Protocol):
     """A function that finds the pipeline for a run, given only its log."""
 
-    def __call__(self, state: RunState, /) -> Awaitable[P_co]:
+    def __call__(self, state: RunState, /) -> Awaitable[P]:
         """Return a pipeline that may continue the run, or raise FingerprintMismatch."""
 
 

@@ -13,7 +13,7 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol
 
 import msgspec
 
@@ -285,29 +285,27 @@ def _log_end(run_id: str, record: RunFinished | RunParked) -> None:
 
 StoreWork = CountFields | ComputeKeys | ReadCommit | StopChildren
 
-R_contra = TypeVar("R_contra", bound=ActiveRun, contravariant=True)
 
-
-class Executor(Protocol[R_contra]):
+class Executor[R: ActiveRun](Protocol):
     """The interface for running steps and verifiers.
 
     An executor reports each result as a protocol event, through `Scheduler.on_reply`.
     """
 
-    def run_step(self, run: R_contra, command: RunStep) -> None:
+    def run_step(self, run: R, command: RunStep) -> None:
         """Run a step function."""
 
-    def verify(self, run: R_contra, command: Verify) -> None:
+    def verify(self, run: R, command: Verify) -> None:
         """Call a verifier."""
 
-    def cancel(self, run: R_contra, number: int) -> AnyEvent | None:
+    def cancel(self, run: R, number: int) -> AnyEvent | None:
         """Stop a call, and return the event that reports its cost if that is already known."""
 
-    def collect_open_cost(self, run: R_contra) -> Cost:
+    def collect_open_cost(self, run: R) -> Cost:
         """Return the unreported cost of the run's open calls, which are about to be cancelled."""
 
 
-class SchedulerHost(Protocol[R_contra]):
+class SchedulerHost[R: ActiveRun](Protocol):
     """The receiver of a scheduler's output. `RunManager` implements it."""
 
     def on_append(self) -> None:
@@ -316,37 +314,37 @@ class SchedulerHost(Protocol[R_contra]):
     def on_timer(self, due: float) -> None:
         """Arrange for `Scheduler.tick` to be called by the Unix time `due`."""
 
-    def on_event(self, run: R_contra, announce: Announce) -> None:
+    def on_event(self, run: R, announce: Announce) -> None:
         """Handle an event of a run."""
 
-    def on_batch_work(self, run: R_contra, command: RunStep | Verify) -> None:
+    def on_batch_work(self, run: R, command: RunStep | Verify) -> None:
         """Execute a command within the budget of the run's batch, or call `Scheduler.deny`."""
 
-    def on_store_work(self, run: R_contra, command: StoreWork) -> None:
+    def on_store_work(self, run: R, command: StoreWork) -> None:
         """Execute a command that needs the store, and pass its reply to `Scheduler.on_reply`."""
 
-    def on_spending(self, run: R_contra) -> None:
+    def on_spending(self, run: R) -> None:
         """Charge the accounts of a run that has advanced or left."""
 
-    def on_load(self, run: R_contra, notice: LoadNotice) -> None:
+    def on_load(self, run: R, notice: LoadNotice) -> None:
         """Handle a batch's run whose step or verifier was slow, refused or timed out."""
 
-    def on_effect(self, run: R_contra) -> None:
+    def on_effect(self, run: R) -> None:
         """Handle a batch's run that starts an effect, or whose child run has acted."""
 
-    def on_ending(self, run: R_contra) -> None:
+    def on_ending(self, run: R) -> None:
         """Cancel the children of a run that is about to end, then call `Scheduler.append`."""
 
-    def on_finished(self, run: R_contra) -> None:
+    def on_finished(self, run: R) -> None:
         """Handle a run whose end has been recorded."""
 
-    def on_waiting(self, run: R_contra) -> None:
+    def on_waiting(self, run: R) -> None:
         """Handle a run that has started a long wait, or was released if `run.is_gone` is set."""
 
-    def on_refused(self, run: R_contra, answer: AppendAnswer | StoreError) -> None:
+    def on_refused(self, run: R, answer: AppendAnswer | StoreError) -> None:
         """Handle a run that was dropped because the store rejected its append."""
 
-    def on_broken(self, run: R_contra, error: Exception) -> None:
+    def on_broken(self, run: R, error: Exception) -> None:
         """Handle a run that was dropped because of an error."""
 
 

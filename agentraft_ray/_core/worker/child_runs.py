@@ -10,7 +10,7 @@ import contextlib
 import dataclasses
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol
 
 from msgspec.structs import replace
 
@@ -55,7 +55,6 @@ __all__ = [
     "fingerprint_of_child",
 ]
 
-T = TypeVar("T")
 
 _MAX_DEPTH = 5  # Each level of nesting multiplies the retries of the levels below it.
 _MAX_ORIGIN_CHARS = 100
@@ -172,7 +171,7 @@ class _Fork(Protocol):
 class _Connection(Protocol):
     notices: Notices
 
-    async def call(self, work: Coroutine[Any, Any, T]) -> T: ...
+    async def call[T](self, work: Coroutine[Any, Any, T]) -> T: ...
 
 
 class _Client(Protocol):
@@ -330,7 +329,7 @@ class ChildRuns:
             coordinator = await asyncio.shield(wrapped.coordinator)
             return await coordinator.connection.call(coordinator.client.result(run_id))
 
-    async def use_logs(self, work: Callable[[RunLogs], Coroutine[Any, Any, T]]) -> T:
+    async def use_logs[T](self, work: Callable[[RunLogs], Coroutine[Any, Any, T]]) -> T:
         """Call `work` with the logs of the store, on the event loop that serves them."""
         with self._get_coordinator(self._parent).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)

@@ -11,7 +11,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from agentraft_ray._core.log.sanitize import describe_for_log
 from agentraft_ray._providers.limited_calls import is_batch
@@ -21,7 +21,6 @@ from agentraft_ray.pipeline import StepContext
 
 __all__ = ["StepThreads"]
 
-T = TypeVar("T")
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -132,7 +131,7 @@ class StepThreads:
             if not call.is_over:
                 self._abandon(call, loop)
 
-    def beside(self, fn: Callable[[], T]) -> concurrent.futures.Future[T]:
+    def beside[T](self, fn: Callable[[], T]) -> concurrent.futures.Future[T]:
         """Call `fn` in an extra thread that shares the slot of the step waiting for it."""
         return user_threads.submit(contextvars.copy_context().run, fn)
 

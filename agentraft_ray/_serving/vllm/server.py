@@ -24,7 +24,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any, NamedTuple, TypeVar
+from typing import IO, Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -79,7 +79,6 @@ __all__ = [
     "probe_inputs",
 ]
 
-T = TypeVar("T")
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -208,7 +207,7 @@ class SupervisedServer:
         """Like `score`, for a Chat Completions request."""
         return await self._ask(settings, body, lambda client, name: client.chat(name, body))
 
-    async def _ask(
+    async def _ask[T](
         self,
         settings: EngineSettings,
         content: object,
@@ -245,7 +244,7 @@ class SupervisedServer:
             await asyncio.sleep(_POLL_S)
         return self.isolation.blame(request, time.time()) or _LOST
 
-    async def _send(
+    async def _send[T](
         self,
         settings: EngineSettings,
         send: Callable[[ServerClient, str], Awaitable[T | VerifierFault]],

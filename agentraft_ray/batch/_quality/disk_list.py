@@ -7,7 +7,7 @@ import threading
 import weakref
 from array import array
 from collections.abc import Iterable, Sequence
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from msgspec import msgpack
 
@@ -15,12 +15,11 @@ from agentraft_ray.checkpoint._encryption import Cipher
 
 __all__ = ["DiskList"]
 
-T = TypeVar("T")
 
 _MAX_MEMORY_BYTES = 16 * 1024 * 1024
 
 
-class DiskList(Sequence[T]):
+class DiskList[T](Sequence[T]):
     """A growing sequence that moves to a temporary file. It compares and pickles as a tuple."""
 
     def __init__(self, kind: type[T], cipher: Cipher) -> None:

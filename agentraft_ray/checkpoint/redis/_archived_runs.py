@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import ParamSpec, TypeVar
 
 from agentraft_ray._files.locations import Location, open_location
 from agentraft_ray._util.blocking import runtime_threads
@@ -37,8 +36,6 @@ from agentraft_ray.limits import Limits
 
 __all__ = ["ArchiveSettings", "ArchivedRuns", "archive_settings"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
 Listed = tuple[RunPlace, bytes]
 
 _NAMED_RETENTION_S = 365 * 24 * 3600
@@ -163,7 +160,7 @@ class ArchivedRuns:
         self._group.cache_clear()
         self.page_rows.cache_clear()
 
-    async def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def run[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a blocking function in a thread.
 
         Concurrency is limited, so a hanging archive blocks only a few threads.
@@ -450,7 +447,7 @@ class ArchivedRuns:
             )
         return found
 
-    def _read(self, name: str, read: Callable[[ArchiveFiles], T]) -> tuple[ArchiveFiles, T]:
+    def _read[T](self, name: str, read: Callable[[ArchiveFiles], T]) -> tuple[ArchiveFiles, T]:
         """Return the location that has a file, and the result of `read` at that location."""
         if self.own_files is not None:
             with contextlib.suppress(ArchiveFileMissing), _reading(self.own_files, name):

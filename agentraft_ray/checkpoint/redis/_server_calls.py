@@ -8,7 +8,7 @@ import math
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from redis.exceptions import ClusterCrossSlotError, NoPermissionError, NoScriptError
 
@@ -37,7 +37,6 @@ from agentraft_ray.limits import Limits
 
 __all__ = ["LoopState", "ServerAddress", "ServerCalls"]
 
-T = TypeVar("T")
 _READER_IDLE_S = 1.0  # Idle time before leaving a server that was joined only for reading.
 # The number of owners on one event loop that may wait on their queues. Each needs its own
 # connection.
@@ -206,7 +205,7 @@ class ServerCalls:
         if self._address.server is not None:
             await runtime_threads.run(self._address.server.leave)
 
-    async def read(
+    async def read[T](
         self, call: Callable[[Any], Awaitable[T]], key: str, *, lease: bool = False
     ) -> T:
         """Execute an idempotent call with retries.
@@ -303,7 +302,7 @@ class ServerCalls:
             except CALL_ERRORS as error:
                 await state.connections.repair(await retries.wait_out(error, key))
 
-    def read_blocking(self, call: Callable[[Any], T], key: str) -> T:
+    def read_blocking[T](self, call: Callable[[Any], T], key: str) -> T:
         """Execute an idempotent call on the blocking client, with retries."""
         with self._blocking_lock:
             if self._blocking is None:

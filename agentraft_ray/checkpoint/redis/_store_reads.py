@@ -7,7 +7,7 @@ import contextlib
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from agentraft_ray._util.identity import check_run_id
 from agentraft_ray.checkpoint._run_store import (
@@ -26,8 +26,6 @@ from agentraft_ray.checkpoint.redis._run_index import CHUNK
 from agentraft_ray.checkpoint.redis._scripts import TRANSITION, Op, decode_meta
 from agentraft_ray.checkpoint.redis._store_base import RedisStoreBase, raise_if_error
 from agentraft_ray.errors import ArchiveFileMissing, StoreError
-
-T = TypeVar("T")
 
 
 class ReadMethods(RedisStoreBase):
@@ -197,7 +195,7 @@ class ReadMethods(RedisStoreBase):
         )
         return found
 
-    async def _read(
+    async def _read[T](
         self,
         run_id: str,
         key: str,
@@ -218,7 +216,7 @@ class ReadMethods(RedisStoreBase):
                     raise
         return found
 
-    def _read_blocking(
+    def _read_blocking[T](
         self,
         run_id: str,
         key: str,

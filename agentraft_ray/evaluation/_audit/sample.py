@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 from msgspec import field, msgpack
@@ -24,7 +24,6 @@ from agentraft_ray.evaluation._audit.policies import Candidates, Draw, Replayed
 
 __all__ = ["AuditRow", "Grades", "Judgment", "Ledger", "Sample", "SampleStore"]
 
-T = TypeVar("T")
 Judgment = Literal["right", "wrong", "unsure"]
 
 
@@ -294,7 +293,7 @@ class SampleStore:
                 row.sample = ""
         return rows
 
-    async def change(
+    async def change[T](
         self,
         known: Sample,
         work: Callable[[Sample, dict[int, AuditRow]], Awaitable[T]],

@@ -15,7 +15,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import msgspec
 
@@ -106,7 +106,6 @@ from agentraft_ray.verifier.llm._parse import Judgement, ParseFailure, parse_rep
 
 __all__ = ["DEFAULT_MODELS", "Completion", "LLMVerifier", "detect"]
 
-T = TypeVar("T")
 CompleteFunction = Callable[
     [str, str], "str | Completion | VerifierFault | Awaitable[str | Completion | VerifierFault]"
 ]
@@ -489,7 +488,7 @@ class LLMVerifier(ThresholdVerifier):
             confidence=lowest, reasoning=" ".join(reasons)[:MAX_HINT_CHARS], evidence=notes, **facts
         )
 
-    async def _build(self, request: VerifyInput, build: Callable[[], T]) -> T:
+    async def _build[T](self, request: VerifyInput, build: Callable[[], T]) -> T:
         """Build part of a prompt, in a thread if it may read a store or search long texts."""
         if isinstance(request.history, (list, tuple)) and not request.calls:
             task = request.task

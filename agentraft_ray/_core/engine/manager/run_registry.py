@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 from collections import OrderedDict
 from collections.abc import Sequence
-from typing import TypeVar
 
 from agentraft_ray._core.compiler.compiled_pipeline import HostedPipeline
 from agentraft_ray._core.engine.managed_run import (
@@ -18,8 +17,6 @@ from agentraft_ray._core.engine.managed_run import (
 from agentraft_ray._core.log.run_log import MAX_REMEMBERED_RUNS
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.errors import AgentRaftError, RunWaiting, StoreUnavailable
-
-V = TypeVar("V")
 
 CHUNK_RUNS = 500  # The number of runs in one store call.
 
@@ -131,7 +128,7 @@ class RunRegistry[P: HostedPipeline]:
         del self.pending[run_id]
         self._has_left.set()
 
-    def note(self, runs: OrderedDict[str, V], run_id: str, value: V) -> None:
+    def note[V](self, runs: OrderedDict[str, V], run_id: str, value: V) -> None:
         """Add a run to `stuck`, `ended`, `unconfirmed` or `yielded`, evicting the oldest entry."""
         if self.persistent:
             runs[run_id] = value

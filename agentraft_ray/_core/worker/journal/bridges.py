@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from agentraft_ray._core.log.sanitize import describe_for_log
 from agentraft_ray._core.protocol.rules.run import EFFECT_GRACE_S
@@ -26,8 +26,6 @@ from agentraft_ray._util.running_step import has_event_loop
 from agentraft_ray.pipeline import StepContext
 
 __all__ = ["AttemptOver", "Bridge", "HostLoop", "Threads"]
-
-T = TypeVar("T")
 
 
 class AttemptOver(BaseException):
@@ -48,7 +46,7 @@ class Threads(Protocol):
 
     async def call(self, fn: Callable[[StepContext], Any], ctx: StepContext) -> Any: ...
 
-    def beside(self, fn: Callable[[], T]) -> concurrent.futures.Future[T]: ...
+    def beside[T](self, fn: Callable[[], T]) -> concurrent.futures.Future[T]: ...
 
 
 class HostLoop:
@@ -92,12 +90,12 @@ class HostLoop:
         running = asyncio.get_running_loop()
         return work(Bridge(self) if running is self.loop else _OtherLoopBridge(self, running))
 
-    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the host's event loop. In a thread without an event loop, this blocks."""
         result: T = await maybe_await(self.enter(lambda bridge: bridge.on_host(work)))
         return result
 
-    def submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+    def submit[T](self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Schedule `work` on the host's event loop from another thread.
 
         Raises:
@@ -113,7 +111,7 @@ class HostLoop:
             done.cancel()
         return done
 
-    def detach(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def detach[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run `work` in a task of the current event loop that outlives its caller."""
         task = asyncio.ensure_future(work)
         self._detached.add(task)
@@ -199,11 +197,11 @@ class Bridge:
     def __init__(self, host: HostLoop) -> None:
         self._host = host
 
-    async def on_host(self, work: Coroutine[Any, Any, T]) -> T:
+    async def on_host[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the host's event loop and return its result."""
         return await work
 
-    async def in_caller(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def in_caller[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run `work` in the caller's thread. Only the work of `on_host` may await this."""
         return await work()
 
@@ -211,7 +209,9 @@ class Bridge:
         """Call `callback` on the host's event loop, before any later work of this caller."""
         callback()
 
-    async def run_shielded(self, work: Coroutine[Any, Any, T], may_leave: Callable[[], bool]) -> T:
+    async def run_shielded[T](
+        self, work: Coroutine[Any, Any, T], may_leave: Callable[[], bool]
+    ) -> T:
         """Return the result of `work`, which continues even if the caller is cancelled.
 
         A cancelled caller keeps waiting for the result unless `may_leave()` returns True. This must
@@ -243,7 +243,7 @@ class Bridge:
         await host.threads.acquire_slot()
         return (await host.threads.call(in_slot, host.ctx)).unwrap()
 
-    async def _wait(self, done: concurrent.futures.Future[T]) -> T:
+    async def _wait[T](self, done: concurrent.futures.Future[T]) -> T:
         return await asyncio.wrap_future(done)
 
 
@@ -261,7 +261,7 @@ class _OtherLoopBridge(_RemoteBridge):
         self._loop = loop
         self._serving_task: asyncio.Task[Any] | None = None  # The task that serves `in_caller`.
 
-    async def on_host(self, work: Coroutine[Any, Any, T]) -> T:
+    async def on_host[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Pass the caller's cancellation on to `work`, which decides when it takes effect."""
         cancelled: concurrent.futures.Future[None] = concurrent.futures.Future()
 
@@ -285,14 +285,14 @@ class _OtherLoopBridge(_RemoteBridge):
         cancellation.pass_on()
         return result
 
-    async def in_caller(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def in_caller[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         async def serve() -> T:
             self._serving_task = asyncio.current_task()
             return await work()
 
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(serve(), self._loop))
 
-    async def _wait(self, done: concurrent.futures.Future[T]) -> T:
+    async def _wait[T](self, done: concurrent.futures.Future[T]) -> T:
         """Wait for a thread's result, ignoring cancellation if called from `in_caller`.
 
         `asyncio.run` cancels all tasks when it ends, but it cannot stop the thread.
@@ -314,14 +314,14 @@ class _ThreadBridge(_RemoteBridge):
         super().__init__(host)
         self._jobs = queue.SimpleQueue[Callable[[], object]]()
 
-    async def on_host(self, work: Coroutine[Any, Any, T]) -> T:
+    async def on_host[T](self, work: Coroutine[Any, Any, T]) -> T:
         done = self._host.submit(work)
         done.add_done_callback(lambda _: self._jobs.put(lambda: None))
         while not done.done():
             self._jobs.get()()
         return _result(done, None)
 
-    async def in_caller(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def in_caller[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         done: concurrent.futures.Future[_ThreadResult] = concurrent.futures.Future()
         done.set_running_or_notify_cancel()  # A thread cannot be cancelled.
         self._jobs.put(lambda: done.set_result(_ThreadResult.of(lambda: run_blocking(work()))))

@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 __all__ = ["DeferredCancellation"]
-
-T = TypeVar("T")
 
 
 class DeferredCancellation:
@@ -42,14 +40,14 @@ class DeferredCancellation:
                 raise
             self._error = error
 
-    async def wait(self, future: asyncio.Future[T]) -> T:
+    async def wait[T](self, future: asyncio.Future[T]) -> T:
         """Return the result of `future`, even if the task is cancelled meanwhile."""
         while not future.done():
             with self.caught():
                 await asyncio.shield(future)
         return future.result()
 
-    async def repeat(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def repeat[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Return the result of `work`, restarting it in a separate task if cancelled."""
         with self.caught():
             return await work()

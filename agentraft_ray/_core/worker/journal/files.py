@@ -8,7 +8,7 @@ import zlib
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Literal, NamedTuple, NoReturn, Protocol, TypeVar
+from typing import Literal, NamedTuple, NoReturn, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -28,8 +28,6 @@ from agentraft_ray._util.identity import digest
 from agentraft_ray._util.workdirs import relocate_bytes
 from agentraft_ray.errors import FileUnavailable, InvalidFile, OutputRejected
 from agentraft_ray.limits import Limits
-
-T = TypeVar("T")
 
 _MAX_NAMED_PATHS = 5
 
@@ -344,7 +342,7 @@ class FileJournal:
     def _relocate(self, entry: TreeEntry | None) -> TreeEntry | None:
         return entry and TreeEntry(entry.mode, relocate_bytes(entry.data, self.workdir))
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
+    async def _in_thread[T](self, work: Callable[[], T]) -> T:
         """Use the copy. An error ends the attempt, so that no tool can report it as its own."""
         if not self.copy.hold():
             await self._execution.stop()
