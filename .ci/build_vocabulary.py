@@ -4,8 +4,6 @@ Run `make vocabulary` after editing this file or upgrading either library. Loadi
 for a verdict would take over a second in every process.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from decimal import Decimal

@@ -4,8 +4,6 @@
 version is left unchanged.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from functools import partial

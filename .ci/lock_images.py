@@ -4,8 +4,6 @@
 vLLM and the training packages have the versions that are tested with its CPU build.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -11,8 +11,6 @@ Passing appends through the actor would add a Ray call to every step. It would s
 because the server shares one among all its clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -6,8 +6,6 @@ Control calls run on a different thread and event loop than the actor's work. Th
 state that both threads use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """The coordinator actor, which hosts a `RunManager` and serves client programs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -5,8 +5,6 @@ definition by value contains pickled code. It is sent between processes but neve
 lost when the last process that holds it exits.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import inspect

@@ -4,8 +4,6 @@ It covers pipeline definitions, request handling, draining, and reading committe
 logs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """The measurement of how short of CPU an actor is."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The Ray actor classes and their options."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import os

@@ -3,8 +3,6 @@
 Pipelines are registered by clients or read from the store. Workers load them before a run starts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from itertools import chain

@@ -3,8 +3,6 @@
 Their replies are converted to protocol events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Protocol
 

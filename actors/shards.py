@@ -1,7 +1,5 @@
 """Shard ownership, and takeover of the runs of dead coordinators."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -4,8 +4,6 @@ Every request receives a verdict or a fault within its timeout. Requests for ser
 forwarded to Ray Serve.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial

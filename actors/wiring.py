@@ -1,7 +1,5 @@
 """Ray-specific wiring, kept separate so that the actor classes work without Ray."""
 
-from __future__ import annotations
-
 from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.ray_calls import RayPeer

@@ -3,8 +3,6 @@
 A worker owns no run state. If it dies, its steps run on another worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

@@ -1,7 +1,5 @@
 """`NodeRun`: the visit of a checked node, as results and views report it."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 from typing import Literal

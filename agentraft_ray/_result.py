@@ -1,7 +1,5 @@
 """`RunResult` and `StepRun`, and the functions that derive them from the state of a run."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 `wrap`, `Client`, the command line, the server and the cluster all resolve their store here.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`AgentRaftConfig`, which bundles common arguments of `wrap`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any

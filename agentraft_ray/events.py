@@ -4,8 +4,6 @@ Events that are derived from the log carry their log position, so an observer th
 none of them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any

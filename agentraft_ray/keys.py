@@ -4,8 +4,6 @@ A key is a function ``key(output, task)`` that returns plain data, or None if th
 unusable. For example: ``Vote(MODELS, key=keys.fields(total=keys.number, summary=None))``.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sqlite3

@@ -3,8 +3,6 @@
 Internal limits are constants next to the code that uses them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container
 from dataclasses import dataclass, field, fields, replace

@@ -1,7 +1,5 @@
 """The value types that describe outcomes: verdicts, costs and causes of failure."""
 
-from __future__ import annotations
-
 import operator
 from dataclasses import asdict, dataclass, field, replace
 from enum import Enum

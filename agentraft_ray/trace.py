@@ -1,7 +1,5 @@
 """The trace of a step: its calls, as verifiers, guards and reviewers see them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Literal, get_args

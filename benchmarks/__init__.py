@@ -4,8 +4,6 @@ Other programs can import `evaluate` and its data classes from here. They are im
 because some benchmarks run in environments where AgentRaft is not installed.
 """
 
-from __future__ import annotations
-
 import importlib
 from typing import TYPE_CHECKING, Any
 

@@ -8,8 +8,6 @@ torchcodec, whose builds are incompatible with CPU-only torch, and triton, which
 Its requirements file therefore lists every package, and pip runs with `--no-deps`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A worker's connection to its own cluster, used to start child runs."""
 
-from __future__ import annotations
-
 import threading
 
 from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline

@@ -7,8 +7,6 @@ Submissions are idempotent. If a coordinator dies or its channel breaks, the cli
 unfinished runs, and runs that finished in the meantime return the result from their log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

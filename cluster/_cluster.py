@@ -1,7 +1,5 @@
 """The `Cluster` class, which launches, joins and stops deployments."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib

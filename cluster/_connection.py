@@ -3,8 +3,6 @@
 Steps never run in the calling process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

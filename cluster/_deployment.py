@@ -1,7 +1,5 @@
 """Launching, finding and stopping the controller of a deployment."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

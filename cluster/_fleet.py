@@ -1,7 +1,5 @@
 """The `Fleet` class, available as `cluster.fleet`."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Callable, Coroutine, Sequence

@@ -1,7 +1,5 @@
 """The start and test of models, for a new pipeline or a new version of a deployed verifier."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

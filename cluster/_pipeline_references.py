@@ -3,8 +3,6 @@
 A recorded path lets other processes resume the pipeline's runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any

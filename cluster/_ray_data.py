@@ -7,8 +7,6 @@ A block is returned whole, because Ray repeats the tasks of a lost actor. A task
 rows of other tasks would lose or duplicate them.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import time

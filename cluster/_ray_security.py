@@ -1,7 +1,5 @@
 """Ray's token authentication and TLS, which protect all traffic between actors."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import ipaddress

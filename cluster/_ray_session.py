@@ -1,7 +1,5 @@
 """Starting or joining Ray, and inspecting the current job."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The explanation for a pipeline that waits for a node."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from urllib.parse import unquote_plus

@@ -5,8 +5,6 @@ failures that leave a breaker closed are saved within a second. While the store 
 actor works from memory, and `stats` shows it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -4,8 +4,6 @@ The actor counts failures and opens or closes breakers. A client also reports a 
 that rejects nearly all of its runs, because only the client knows their order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

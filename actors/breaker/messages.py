@@ -3,8 +3,6 @@
 Times are relative because machines do not share a clock.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from agentraft_ray.breaker import BreakerState

@@ -1,7 +1,5 @@
 """Circuit breakers for model providers, shared by all verifier actors of a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 
 from agentraft_ray._core.compiler.compiled_pipeline import Breakers

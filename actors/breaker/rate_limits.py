@@ -4,8 +4,6 @@ Each client has one channel, which batches its requests and releases. Its permit
 that channel closes or expires. While the actor is unavailable, rate-limited calls wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

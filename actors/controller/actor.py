@@ -4,8 +4,6 @@ No request passes through the controller. After a restart, it adopts the actors 
 reads the rest of its state from the store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

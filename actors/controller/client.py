@@ -1,7 +1,5 @@
 """Calls to the controller, which wait while it restarts."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

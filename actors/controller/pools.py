@@ -4,8 +4,6 @@ A pending actor is the request for a node, so it has no timeout. Coordinators ar
 client that knows fewer of them is still correct, because the store decides who owns a run.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Ray's public state API needs the dashboard, so this module reads the GCS through `ray._private`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ A round never waits for an actor. It acts on the latest statistics, which arrive
 All Ray calls are behind `Platform`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """The description of a deployment, from which the arguments of all its actors follow."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from functools import partial

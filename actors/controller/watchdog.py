@@ -1,7 +1,5 @@
 """The supervision of the controller itself. Ray restarts it after a crash, but not if it hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

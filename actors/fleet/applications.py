@@ -4,8 +4,6 @@ Actors call the replicas directly. A user's program calls them through the manag
 of Ray Serve would reconnect to Ray after the program has disconnected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

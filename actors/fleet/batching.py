@@ -1,7 +1,5 @@
 """Batching and retries of the scoring requests that a process sends to one model."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 

@@ -4,8 +4,6 @@ A model runs while the fleet's table keeps it, or while a process has a lease on
 so a process that dies leaves no GPU reserved.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ applications. It outlives a killed program for long enough to delete them. After
 learns its state again from the table, Ray Serve and the reports of the other processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """The part of a process that uses the fleet's models, versions and shadow mode."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ It survives the restart of any actor. Versions are pickled, so they must not be 
 checkpoint store, whose writers may not run code. Every call blocks.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass

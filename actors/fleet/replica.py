@@ -1,7 +1,5 @@
 """A replica of a model on Ray Serve, which runs one vLLM server on a private Unix socket."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

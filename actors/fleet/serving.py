@@ -8,8 +8,6 @@ caller which threshold applies. Scaling to zero loses the demand whenever a wait
 its request, and cannot move a GPU from one version to the next.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import json

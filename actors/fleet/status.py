@@ -1,7 +1,5 @@
 """The status of a fleet, as `Fleet.status` returns it."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """The desired state of a fleet. This module performs no I/O."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterable
 

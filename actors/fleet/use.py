@@ -1,7 +1,5 @@
 """The requests of one event loop, which start the fleet's models and keep them running."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

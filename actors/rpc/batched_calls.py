@@ -3,8 +3,6 @@
 Each result is a message of its own, so a slow call does not delay the rest of its batch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import itertools

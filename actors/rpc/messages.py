@@ -6,8 +6,6 @@ but a reply is sent when its own work is done, without waiting for the rest of i
 are never stored: the log has its own records (`_core/protocol/data/records.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

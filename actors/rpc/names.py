@@ -3,8 +3,6 @@
 A name encodes the deployment, role and number. Having a name never proves ownership of a run.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import zlib

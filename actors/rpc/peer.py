@@ -1,7 +1,5 @@
 """The interface through which one actor calls another."""
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 from agentraft_ray.errors import AgentRaftError

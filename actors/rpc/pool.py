@@ -9,8 +9,6 @@ A run prefers the peer that has cached its data, unless that peer already has mo
 the open requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

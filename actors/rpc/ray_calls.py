@@ -3,8 +3,6 @@
 No Ray exception escapes this module: a lost actor raises `PeerLost`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -4,8 +4,6 @@ A client's requests live as long as its channel. When the channel closes, they a
 and the client treats them as lost. Everything in this module must be used from one event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Iterator

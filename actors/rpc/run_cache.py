@@ -7,8 +7,6 @@ what is evicted. If the two ever disagree, the peer reads the missing data from 
 Only encoded bytes are cached, so every step decodes its own copy.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from msgspec.structs import replace

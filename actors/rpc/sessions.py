@@ -9,8 +9,6 @@ Ray fails the open call when the actor dies, but does not notify an actor when i
 session therefore expires unless its client renews it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import secrets

@@ -4,8 +4,6 @@ Notifications are lost with their channel. The program then opens another channe
 unfinished runs again. Everything in this module must be used from one event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

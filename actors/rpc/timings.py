@@ -1,7 +1,5 @@
 """Intervals and timeouts for calls between actors, in seconds."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The counters of a batch, and the increments by which concurrent writers change them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import Literal, Self, get_args

@@ -1,7 +1,5 @@
 """The stored state of one row of a batch."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, Literal, NamedTuple
 

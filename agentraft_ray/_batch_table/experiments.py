@@ -1,7 +1,5 @@
 """The experiments of a batch, each of which is stored as a batch of its own."""
 
-from __future__ import annotations
-
 import contextlib
 
 from agentraft_ray._batch_table.head import Head

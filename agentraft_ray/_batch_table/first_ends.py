@@ -1,7 +1,5 @@
 """The first outcome of each recent row, by position."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agentraft_ray.breaker._start_order import Mark

@@ -1,7 +1,5 @@
 """The head of a batch's table: its settings, its counters and its progress."""
 
-from __future__ import annotations
-
 import operator
 import time
 

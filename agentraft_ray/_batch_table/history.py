@@ -4,8 +4,6 @@ The history consists of periods with equally many rows. When there are too many,
 one. Periods of equal duration would lose all detail when a batch continues on the next day.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Sequence
 from typing import Literal, get_args

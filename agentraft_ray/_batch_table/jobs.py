@@ -1,7 +1,5 @@
 """The record of a provider's job, which a batch keeps in its head."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

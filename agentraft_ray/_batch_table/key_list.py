@@ -3,8 +3,6 @@
 Without this list, removing a field of the index would make its row new, and repeat its effects.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The registry of the names of a store's batches and experiments."""
 
-from __future__ import annotations
-
 import secrets
 
 from agentraft_ray._core.log.run_log import RunLogs

@@ -5,8 +5,6 @@ outlasts every version. An answer may also mark single outputs, because "wrong" 
 knowledge too.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

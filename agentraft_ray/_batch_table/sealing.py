@@ -4,8 +4,6 @@ Writers wait while too many rows are unsealed, which bounds the memory of every 
 many rows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

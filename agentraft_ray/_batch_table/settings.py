@@ -1,7 +1,5 @@
 """The settings of a batch, and their validation."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 from typing import Any

@@ -1,7 +1,5 @@
 """The statuses that a batch stores for itself and for its rows."""
 
-from __future__ import annotations
-
 from typing import Literal, get_args
 
 Bottleneck = Literal[

@@ -26,8 +26,6 @@ of different rows therefore do not conflict. Any other change replaces the head 
 is also conditional on the version of the table.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """The exit codes and options that `--help` needs. This module imports nothing of the runtime."""
 
-from __future__ import annotations
-
 import click
 
 OK = 0

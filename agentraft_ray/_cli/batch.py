@@ -1,7 +1,5 @@
 """The group `agentraft batch`, and its commands that run a pipeline over a table."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Awaitable
 from datetime import datetime

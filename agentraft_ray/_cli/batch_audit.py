@@ -1,7 +1,5 @@
 """The `batch audit` command, which estimates a batch's error rate from a labelled sample."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """The `batch compare` command, and the report that it shares with `batch experiment`."""
 
-from __future__ import annotations
-
 import functools
 import json
 import math

@@ -1,7 +1,5 @@
 """The commands that inspect a batch: `status`, `rows` and `export`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """The execution of a batch from the command line, with its plan, progress and warnings."""
 
-from __future__ import annotations
-
 import logging
 import signal
 from collections import Counter

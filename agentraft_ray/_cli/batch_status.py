@@ -1,7 +1,5 @@
 """The printed status of a batch, with its advice and its exit code."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from agentraft_ray._batch_table.statuses import ROW_STATUSES

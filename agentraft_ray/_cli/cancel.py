@@ -1,7 +1,5 @@
 """The commands that stop runs and batches. They work through the store, so in any process."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

@@ -3,8 +3,6 @@
 Each check reports what it found and, if there is a problem, how to fix it.
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import os
 import platform

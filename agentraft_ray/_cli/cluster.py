@@ -1,7 +1,5 @@
 """The commands that manage a cluster on Ray: up, down, status and rollouts."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

@@ -4,8 +4,6 @@ A review process lacks the set-up of the user's program, such as the address of 
 therefore only commits decided values, except in a `--prompt` job, which stores its servers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The pipelines that commands name, and their coordinators in this process or on a cluster."""
 
-from __future__ import annotations
-
 import logging
 import signal
 from collections.abc import Iterator

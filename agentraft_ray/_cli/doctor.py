@@ -1,7 +1,5 @@
 """The `doctor` command, which checks the settings, the machine, the store and the logs of runs."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The `eval` command, which injects faults into a pipeline in this process or on a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import tempfile

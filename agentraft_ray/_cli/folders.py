@@ -1,7 +1,5 @@
 """Directories as inputs of a run, and the diff of its `Folder`."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """Reads the rows of a table that a command must check as a whole before it stores any."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The `init` command, which creates an example project."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

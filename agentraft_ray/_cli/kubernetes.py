@@ -1,7 +1,5 @@
 """The commands `agentraft kubernetes ...`: the operator, and manifests for use without it."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

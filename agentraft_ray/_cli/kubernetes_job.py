@@ -1,7 +1,5 @@
 """The program in the containers of a batch's Jobs. Only the operator's manifests start it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """The checks of run logs behind `agentraft doctor`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

@@ -3,8 +3,6 @@
 This module avoids slow imports, so that `--help` starts quickly.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """Options that several commands share: the store, the output format and run settings."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Command output: exit codes, JSON documents, tables and lines of text."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """The options with which a batch command runs a prompt instead of a pipeline."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os

@@ -1,7 +1,5 @@
 """The `prune` command, which frees the store of finished runs."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

@@ -1,7 +1,5 @@
 """The `review` commands: all decisions of reviewers, singly or in bulk."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

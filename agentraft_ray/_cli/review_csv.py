@@ -1,7 +1,5 @@
 """The CSV file in which reviewers decide waits with a spreadsheet."""
 
-from __future__ import annotations
-
 import json
 import re
 import uuid

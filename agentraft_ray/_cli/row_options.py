@@ -1,7 +1,5 @@
 """The options that select the rows of a batch."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

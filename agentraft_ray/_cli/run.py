@@ -1,7 +1,5 @@
 """The commands that execute runs, in this process or on a cluster: run, resume and retry."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

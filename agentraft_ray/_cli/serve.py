@@ -1,7 +1,5 @@
 """The `serve` command, and the monitor of `review --web`."""
 
-from __future__ import annotations
-
 import sys
 import webbrowser
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The `show` command, which lists, shows and follows runs."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from dataclasses import dataclass, field, replace

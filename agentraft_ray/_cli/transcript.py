@@ -3,8 +3,6 @@
 Every line of a value starts with a bar, so that a value cannot imitate the command's own output.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """The `verifier` commands, which certify error bounds and train and measure verifiers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from functools import partial

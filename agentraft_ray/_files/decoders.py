@@ -1,7 +1,5 @@
 """Opens PDFs and images. Everything here blocks, and the module needs the extra ``files``."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import threading

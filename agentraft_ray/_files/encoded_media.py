@@ -1,7 +1,5 @@
 """Finds files that are encoded as text or numbers, in which form no model can read them."""
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ reply or an edit could read any file of a worker. A file is read inside the reco
 replay does not need it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import hashlib

@@ -5,8 +5,6 @@ inside a layout table, and inscriptis moves cells after a span. Style sheets are
 hidden text is kept.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import textwrap

@@ -3,8 +3,6 @@
 Each part of a document needs only a few of its bytes, so the digest is checked once for all parts.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

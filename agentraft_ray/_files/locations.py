@@ -5,8 +5,6 @@ so on. Files are written with boto3, because the S3 stream of pyarrow has no cre
 publishes a partial object if its writer raises.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """Unpacks saved mail (RFC 2045) into its text and its attachments."""
 
-from __future__ import annotations
-
 import contextlib
 import email
 import email.policy

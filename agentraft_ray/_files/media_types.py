@@ -1,7 +1,5 @@
 """Detects the media type of a file from its content."""
 
-from __future__ import annotations
-
 import re
 import zipfile
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Access to S3, GCS and Azure through pyarrow. Everything here blocks."""
 
-from __future__ import annotations
-
 import functools
 import re
 import shutil

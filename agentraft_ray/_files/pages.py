@@ -7,8 +7,6 @@ without a warning. Voters share the cached pages. The first size limits the pixe
 long side, so that a long receipt stays legible.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """Directories and files that only their owner can read. AgentRaft uses them for all data."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -4,8 +4,6 @@ pyarrow finds credentials in the same places as boto3, and renews them itself. I
 certificates of `AWS_CA_BUNDLE`, and the settings `endpoint_url` and `ca_bundle` of a profile.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import urllib.parse

@@ -4,8 +4,6 @@ A copy for each part would grow with the square of a document's pages. Instead, 
 content once, as a blob of its run, and its calls and child runs refer to that blob.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar

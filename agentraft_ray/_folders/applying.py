@@ -1,7 +1,5 @@
 """Writing a folder's changes to the user's directory, either completely or not at all."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """The compressed content of a captured directory."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterable, Iterator, Mapping

@@ -3,8 +3,6 @@
 A run stores a base once. Every other value in the run refers to it, and reads it on first use.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

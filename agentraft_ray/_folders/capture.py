@@ -1,7 +1,5 @@
 """The capture of a directory, which lists it as Git would and then reads its files."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -1,7 +1,5 @@
 """The differences between a folder and its base."""
 
-from __future__ import annotations
-
 import os
 import re
 import zlib

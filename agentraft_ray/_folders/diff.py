@@ -1,7 +1,5 @@
 """The changes of a folder in the format of `git diff`."""
 
-from __future__ import annotations
-
 import base64
 import difflib
 import hashlib

@@ -3,8 +3,6 @@
 A path is relative and separated by "/". Bytes that are not UTF-8 appear as in `os.fsdecode`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """The replacement of a working copy's path in recorded data. See `_util.workdirs`."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterator

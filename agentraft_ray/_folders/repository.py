@@ -3,8 +3,6 @@
 Git itself never runs, because a repository's configuration can name programs for it to start.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import io

@@ -1,7 +1,5 @@
 """The rules that decide which paths belong to a folder."""
 
-from __future__ import annotations
-
 import functools
 import io
 import os

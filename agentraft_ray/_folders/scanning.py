@@ -1,7 +1,5 @@
 """The detection of changes in a working copy. All functions block."""
 
-from __future__ import annotations
-
 import operator
 import os
 import stat

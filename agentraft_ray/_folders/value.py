@@ -1,7 +1,5 @@
 """`Folder`, an immutable tree of files: a base, which a run stores once, and the changes to it."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import os

@@ -5,8 +5,6 @@ that. The wrappers replace methods of classes, so they also cover existing clien
 checks and effects, they only call the original method. `docs/concepts/process.md` lists them.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from importlib import import_module

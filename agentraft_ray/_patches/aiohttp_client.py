@@ -1,7 +1,5 @@
 """The hook in aiohttp, which the async client of google-genai uses."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import sys

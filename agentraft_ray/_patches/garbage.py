@@ -4,8 +4,6 @@ By default, Python traverses the objects of each run several times while the run
 model, although reference counting frees nearly all of them. That took a fifth of a batch's CPU.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager

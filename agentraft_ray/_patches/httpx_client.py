@@ -1,7 +1,5 @@
 """The hook in httpx and httpx2, which the SDKs of OpenAI, Anthropic and Google and LiteLLM use."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from datetime import timedelta

@@ -6,8 +6,6 @@ SDK's error, so that the ordinary rules for outages and effects apply, and repor
 `on_mcp_failure`. Outside a step, the wrappers change no request or result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

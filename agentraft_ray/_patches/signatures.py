@@ -4,8 +4,6 @@ LiteLLM and the Bedrock clients of Anthropic and OpenAI sign a request with boto
 pass it to their HTTP client. A recorded step remembers these signers until it ends.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """The wrappers through which the threads of a step inherit its context."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import sys

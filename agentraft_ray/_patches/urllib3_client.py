@@ -1,7 +1,5 @@
 """The hook in urllib3, which requests uses, and in botocore, which returns urllib3's responses."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import io

@@ -4,8 +4,6 @@
 requests and boto3 use. Outside an effect, each wrapper only calls the original method.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 import threading

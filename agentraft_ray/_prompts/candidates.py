@@ -5,8 +5,6 @@ reply. A server that ignores `n` or `logprobs` fails the row, because one unrank
 temperature would be silently worse than an ordinary retry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The classes of an output type, among which a model with probabilities chooses."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """A decision model as the model of an `llm` step."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Awaitable, Callable, Sequence

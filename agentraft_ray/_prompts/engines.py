@@ -1,7 +1,5 @@
 """The self-hosted models of an `llm` step."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Any, cast

@@ -3,8 +3,6 @@ r"""The check for control characters that a model has written by mistake.
 In JSON, ``"\frac"`` with a single backslash is valid, and means a form feed followed by "rac".
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ An abstention is an unusable sample of a vote, which already moves on to its nex
 every sample and ends in review. A spot check is an abstention that keeps its guess.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ Files and bytes are attached, both in the templates of `llm` and in the default 
 all values after the task's goal.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 from collections import deque

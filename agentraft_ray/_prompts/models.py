@@ -1,7 +1,5 @@
 """The models of an `llm` step, with their servers and options."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field

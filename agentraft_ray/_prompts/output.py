@@ -1,7 +1,5 @@
 """The request format and the parsing of an `llm` step's output."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

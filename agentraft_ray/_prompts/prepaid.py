@@ -1,7 +1,5 @@
 """The use of a reply that a batch has bought in a provider's job."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace

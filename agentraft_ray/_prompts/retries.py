@@ -1,7 +1,5 @@
 """The request of a retry, which differs from the rejected ones by its hint or by sampling."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

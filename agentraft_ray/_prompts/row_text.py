@@ -1,7 +1,5 @@
 """The text that a row contributes to a prompt, whose tags and escapes a reply may repeat."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from agentraft_ray._files.file import File

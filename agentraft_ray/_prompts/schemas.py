@@ -1,7 +1,5 @@
 """The conversions between output types, JSON Schemas and the providers' structured output."""
 
-from __future__ import annotations
-
 import functools
 import operator
 from collections.abc import Iterator, Mapping

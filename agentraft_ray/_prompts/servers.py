@@ -1,7 +1,5 @@
 """The server and key of each model that an `llm` step calls."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections import defaultdict

@@ -4,8 +4,6 @@ Its request is an ordinary recorded call, although that costs CPU. Otherwise a c
 verification would pay for the call again, and traces and fault injection would not see it.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sys

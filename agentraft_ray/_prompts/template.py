@@ -1,7 +1,5 @@
 """Prompt templates, whose placeholders name a task's inputs and the outputs of earlier steps."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Mapping

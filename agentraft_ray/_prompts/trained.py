@@ -1,7 +1,5 @@
 """A classifier of ``agentraft verifier train`` as the model of an `llm` step."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterable

@@ -6,8 +6,6 @@ request. SDK retries are disabled and every request has a timeout, because only 
 retries. Every outcome becomes a `Completion` or a `VerifierFault`.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import time

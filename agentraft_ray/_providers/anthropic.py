@@ -1,7 +1,5 @@
 """The client for Anthropic's Messages API, built on the official SDK."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

@@ -3,8 +3,6 @@
 See https://platform.claude.com/docs/en/build-with-claude/batch-processing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import AsyncGenerator, Collection, Iterable

@@ -1,7 +1,5 @@
 """API keys that a function supplies for each request, such as tokens that expire."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Turns text and files into the content of a request, within the limits of its provider."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

@@ -1,7 +1,5 @@
 """The AWS region of a request to Bedrock, and the geography that may serve it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from functools import lru_cache

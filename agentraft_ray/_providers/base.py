@@ -3,8 +3,6 @@
 The list of providers is in `registry.py`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Callable, Mapping, Sequence

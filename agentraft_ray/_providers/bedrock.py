@@ -3,8 +3,6 @@
 boto3 is synchronous, so calls run in a bounded thread pool.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Sequence

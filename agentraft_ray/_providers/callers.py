@@ -1,7 +1,5 @@
 """The declarations with which calling code changes how its SDK calls are metered."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar

@@ -4,8 +4,6 @@ Clients are created once and closed with the loop. Creating a client costs far m
 because it loads TLS certificates and, for Bedrock, the whole service description.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextvars

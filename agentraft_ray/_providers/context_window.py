@@ -10,8 +10,6 @@ cannot repeat a tag from the first line, and gateways do not forward Ollama's na
 remembered context size would change when the server restarts.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from urllib.parse import urlsplit

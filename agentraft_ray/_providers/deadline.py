@@ -3,8 +3,6 @@
 The timeouts of the HTTP libraries apply to each read, so a server that trickles never reaches them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

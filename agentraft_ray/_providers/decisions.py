@@ -4,8 +4,6 @@ It sends both formats through OpenAI's SDK. The field ``confidence`` is never re
 server defines it differently.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Sends a verifier's requests to one model under connection limits, rate limits and a breaker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable

@@ -1,7 +1,5 @@
 """Estimates of a request's tokens, for limits that apply before its usage is known."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The client for Google Gemini, built on the google-genai SDK."""
 
-from __future__ import annotations
-
 import os
 from contextlib import aclosing
 from functools import partial

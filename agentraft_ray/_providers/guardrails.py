@@ -1,7 +1,5 @@
 """The contextual grounding check of Amazon Bedrock Guardrails, through the ApplyGuardrail API."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The reader of a job's results, which are too large to hold in memory."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from typing import Any

@@ -4,8 +4,6 @@ A job has a *token* of our choice, with which the id of each of its lines starts
 identifies a job whose id was lost in a crash.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from functools import partial

@@ -5,8 +5,6 @@ async with limited(model_names("openai", model, base_url)) as call:
     call.tokens = response.total_tokens
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -4,8 +4,6 @@
 `adapt_traits` selects the options to try next.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from enum import Enum

@@ -4,8 +4,6 @@ It uses Chat Completions instead of the Responses API, because vLLM, Ollama and 
 it, with the same strict schema.
 """
 
-from __future__ import annotations
-
 import base64
 from typing import Any, ClassVar
 

@@ -1,7 +1,5 @@
 """OpenAI's Batch API: https://developers.openai.com/api/docs/guides/batch."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import AsyncIterator, Collection, Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """The providers' own request options of an `llm` step or a judge."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 from typing import Any

@@ -5,8 +5,6 @@ replay depends on them. A loop must be an exact repetition, because long tables 
 server's maximum comes from its error, because a table of models would be outdated.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Hashable

@@ -1,7 +1,5 @@
 """Thread-safe access to a rate limiter, which may be in this process or in another one."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

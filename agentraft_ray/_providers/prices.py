@@ -4,8 +4,6 @@ The cost is the charge that the provider reports. Otherwise the price comes from
 from genai-prices (extra ``prices``), or is unknown.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from contextvars import ContextVar

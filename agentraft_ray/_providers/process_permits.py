@@ -1,7 +1,5 @@
 """The in-process rate limiter, and validation of the names of rate limits."""
 
-from __future__ import annotations
-
 import asyncio
 import difflib
 import logging

@@ -9,8 +9,6 @@ unmarked requests in each cost less than a message for every request. Prompts ar
 padded, and the requests of agent frameworks are not changed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 import contextlib

@@ -1,7 +1,5 @@
 """The filled prompts of an `llm` step, which a batch's driver and a worker render alike."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 

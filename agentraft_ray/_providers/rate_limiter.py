@@ -4,8 +4,6 @@ One instance serves a process, one serves a cluster, and each verifier endpoint 
 connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

@@ -7,8 +7,6 @@ Other code branches on the format of a provider's API instead of its name, excep
 regions and model ids.
 """
 
-from __future__ import annotations
-
 import re
 from collections import ChainMap
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The limit on the bytes of a model's reply, which applies while it is read and decompressed."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterator, Mapping
 from contextlib import aclosing
 from contextvars import ContextVar

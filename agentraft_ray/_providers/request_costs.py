@@ -1,7 +1,5 @@
 """The cost of a request that the hook has observed: its bound, its estimate and its charge."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cached_property
 

@@ -1,7 +1,5 @@
 """The replies to a request for several samples, which OpenAI's format calls choices."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from agentraft_ray._providers.responses.openai import read_chat

@@ -1,7 +1,5 @@
 """The transport and the responses of the OpenAI and Anthropic SDKs, which work alike."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The selection of a judge's provider from the environment."""
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections.abc import Mapping

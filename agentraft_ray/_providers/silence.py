@@ -1,7 +1,5 @@
 """Notices a model server that accepts requests and sends nothing, long before their timeout."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import time

@@ -1,7 +1,5 @@
 """The assembly of one whole reply from a streamed response."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The repetition of a step's or a judge's request with the output limit that its reply needs."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Hashable
 
 from agentraft_ray._providers.base import Completion, StopReason

@@ -1,7 +1,5 @@
 """Validates the files of a model or adapter, without torch and without downloading weights."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass, replace

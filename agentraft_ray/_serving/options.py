@@ -5,8 +5,6 @@ running generator. Merging the settings of a pipeline's models would give one mo
 servers in different pipelines.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A model that scores inputs: its identity, and the routing of its requests."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

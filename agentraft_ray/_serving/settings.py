@@ -1,7 +1,5 @@
 """The settings of a managed vLLM server, and the interface through which it is reached."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import json

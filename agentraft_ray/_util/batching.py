@@ -1,7 +1,5 @@
 """Joins concurrent requests into batches, for calls whose cost is mostly fixed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 

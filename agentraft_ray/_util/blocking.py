@@ -3,8 +3,6 @@
 User code and the runtime use separate thread pools, so neither can starve the other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """The marks that `Guard.effect` leaves on a function and on its wrapper."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 Every value is escaped, because it may come from a model or a customer.
 """
 
-from __future__ import annotations
-
 import html
 import sys
 from collections.abc import Iterable, Sequence

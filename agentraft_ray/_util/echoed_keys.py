@@ -1,7 +1,5 @@
 """The masking of API keys that a provider repeats in an error message, in whole or in part."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """An event loop in a background thread, for callers that block."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

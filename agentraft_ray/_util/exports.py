@@ -1,7 +1,5 @@
 """Lazy exports for packages, so that a process imports only the modules that it uses."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from importlib import import_module

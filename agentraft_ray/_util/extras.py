@@ -1,7 +1,5 @@
 """Optional dependencies: the modules of each extra, and checks that they are installed."""
 
-from __future__ import annotations
-
 import importlib.util
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Owner tokens, run ids, digests and idempotency keys. All functions are deterministic."""
 
-from __future__ import annotations
-
 import re
 from hashlib import sha256
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Conversion between objects and ``module:attribute`` paths, which work across processes."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Iterable, Mapping

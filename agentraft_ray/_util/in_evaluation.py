@@ -8,8 +8,6 @@ Marking those would need patches of Ray's private methods, and would still miss 
 machines.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import threading

@@ -10,8 +10,6 @@ Comparisons of evaluations add no unfavorable task, which would hide even a chan
 every one of a dozen tasks.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Callbacks that wait for a number of iterations of the event loop, and share the counting."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections import defaultdict

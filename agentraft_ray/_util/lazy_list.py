@@ -1,7 +1,5 @@
 """A list whose items are loaded when they are first used."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, SupportsIndex
 

@@ -1,7 +1,5 @@
 """The splitting of a stream of bytes into lines."""
 
-from __future__ import annotations
-
 
 class LineBuffer:
     """The unfinished line of a stream. A long line costs no more per byte than a short one.

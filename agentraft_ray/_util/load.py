@@ -1,7 +1,5 @@
 """The notices from a row's calls, by which a batch adapts its concurrency and its status."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

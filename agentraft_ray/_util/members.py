@@ -1,7 +1,5 @@
 """The short ids of verifiers."""
 
-from __future__ import annotations
-
 from agentraft_ray._util.identity import digest
 
 __all__ = ["id_of"]

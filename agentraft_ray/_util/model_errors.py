@@ -14,8 +14,6 @@ between servers. A weaker format is kept only if it works, so one invalid row do
 others.
 """
 
-from __future__ import annotations
-
 import re
 
 from agentraft_ray.taxonomy import FaultKind

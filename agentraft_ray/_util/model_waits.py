@@ -1,7 +1,5 @@
 """The hook through which a step stops its clock while a request waits for its model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """The process's limit on open files, which also limits its connections."""
 
-from __future__ import annotations
-
 import errno
 import resource
 

@@ -6,8 +6,6 @@ status and headers, and its causes. Third-party exception classes are recognized
 their packages are never imported.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

@@ -1,7 +1,5 @@
 """Binding by name, for the parameters of checks, guard rules and scorers."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Collection, Mapping

@@ -1,7 +1,5 @@
 """The loop of a periodic background task."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Detection of a Ray job and of its temporary working directory, without importing Ray."""
 
-from __future__ import annotations
-
 import os
 from itertools import pairwise
 from pathlib import Path

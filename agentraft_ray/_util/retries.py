@@ -1,7 +1,5 @@
 """Retries of an asynchronous call, based on tenacity."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

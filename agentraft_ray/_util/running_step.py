@@ -1,7 +1,5 @@
 """The step that the calling code belongs to, and its propagation to threads."""
 
-from __future__ import annotations
-
 import asyncio
 import dis
 import functools

@@ -1,7 +1,5 @@
 """The location of the user's script. The package imports this module to note where it started."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The recognition of environment variables that hold secrets."""
 
-from __future__ import annotations
-
 import re
 
 __all__ = ["is_secret_variable"]

@@ -5,8 +5,6 @@ user's file in a parent directory is rejected, because settings name code to imp
 write to.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import tomllib

@@ -1,7 +1,5 @@
 """Signal handling for blocking calls and long-running commands."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

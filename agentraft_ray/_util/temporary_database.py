@@ -1,7 +1,5 @@
 """A temporary SQLite database, which moves to disk when it exceeds 2 MB."""
 
-from __future__ import annotations
-
 import sqlite3
 
 __all__ = ["create_database"]

@@ -10,8 +10,6 @@ renderer.
 # rich is imported on first use, because most processes never display anything.
 # ruff: noqa: PLC0415
 
-from __future__ import annotations
-
 import contextlib
 import io
 import math

@@ -1,7 +1,5 @@
 """Decodes the text files that users supply: as UTF-8, unless a byte order mark says otherwise."""
 
-from __future__ import annotations
-
 import io
 import os
 from collections.abc import Iterable, Iterator

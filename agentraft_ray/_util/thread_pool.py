@@ -3,8 +3,6 @@
 Every blocking function runs in such a pool.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

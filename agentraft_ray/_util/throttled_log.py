@@ -1,7 +1,5 @@
 """Warnings about conditions that can occur thousands of times a second."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import math

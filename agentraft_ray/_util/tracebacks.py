@@ -1,7 +1,5 @@
 """Formatting of exceptions for logs, with bounded length and with secrets removed."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import subprocess

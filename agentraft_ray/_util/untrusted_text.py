@@ -11,8 +11,6 @@ Invisible characters are written as code points, because the verifier must see e
 later step or a human would receive.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """The merging of several verdicts on one output, so that no finding is lost."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence

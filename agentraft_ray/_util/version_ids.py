@@ -4,8 +4,6 @@ The large model's answer is also a valid result of a step that has a first stage
 before such a stage was added are therefore not stale.
 """
 
-from __future__ import annotations
-
 import re
 
 __all__ = ["covers", "extension_of", "with_code", "without_code"]

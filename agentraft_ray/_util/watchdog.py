@@ -10,8 +10,6 @@ The watchdog is a grandchild of the owner because Ray kills the direct children 
 exits.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import shutil

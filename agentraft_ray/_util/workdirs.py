@@ -8,8 +8,6 @@ A path states the length of its temporary directory. It can therefore be found i
 it comes from a node that has another temporary directory.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

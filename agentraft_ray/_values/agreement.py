@@ -1,7 +1,5 @@
 """The comparison of outputs by field, which votes and known answers share."""
 
-from __future__ import annotations
-
 import functools
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Set

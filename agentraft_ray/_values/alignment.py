@@ -1,7 +1,5 @@
 """The alignment of several lists of records, in about linear time."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Resolves type annotations, including names imported only under ``TYPE_CHECKING``."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import functools

@@ -5,8 +5,6 @@ valid output is taken from that output. Any other part is read in the standard f
 and must pass its checks and the rules of the records around it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import datetime as dt

@@ -4,8 +4,6 @@ Forms, the command line, review sheets and known answers all use `read_cell`. It
 text such as ``1.234`` or ``03/04/26`` needs a `Notation`, which a column's other cells may reveal.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import math

@@ -1,7 +1,5 @@
 """Classes: outputs and fields whose value is one of a few alternatives."""
 
-from __future__ import annotations
-
 import json
 import re
 import unicodedata

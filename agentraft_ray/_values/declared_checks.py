@@ -6,8 +6,6 @@ type is checked with a copy of pydantic's core schema, in which a parser has no 
 Importing pydantic is slow, so import this module only for a type that uses pydantic.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

@@ -1,7 +1,5 @@
 """A record with disputed fields, and a reviewer's answers to its fields."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The names of an enum's members, for a model that would otherwise see only their values."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """A parser for JSON that a person has written."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections import Counter

@@ -4,8 +4,6 @@ pydantic checks them only in the constructor, so an assignment or `model_copy` c
 The user's validators are not applied again, because they may expect a value before its conversion.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

@@ -1,7 +1,5 @@
 """References within a JSON Schema."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ An output is converted to its declared type once, before it is verified. For exa
 model becomes an instance of the step's declared class.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import enum

@@ -6,8 +6,6 @@ value ends with that value as JSON, for example
 literal part of the output. `offending_values` parses the values back.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Container, Iterable

@@ -1,7 +1,5 @@
 """Values as text for people who do not read code."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime as dt
 import json

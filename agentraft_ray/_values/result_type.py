@@ -1,7 +1,5 @@
 """The type of a recorded call's result, which is the type that its function returned."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import sys

@@ -1,7 +1,5 @@
 """The types of an output's fields as data, for reviewers who do not have the pipeline's code."""
 
-from __future__ import annotations
-
 import datetime as dt
 import enum
 import re

@@ -9,8 +9,6 @@ Each annotation and class is compiled once into a function. The path to an item 
 the item is invalid.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import copy

@@ -5,8 +5,6 @@ that installs its framework. It records the agent's model and tool calls, so tha
 repeat them.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Helpers that wrap an agent as a step function and give its tools access to the step."""
 
-from __future__ import annotations
-
 import inspect
 import traceback
 from collections.abc import Callable, Iterable, Mapping

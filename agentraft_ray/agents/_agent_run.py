@@ -7,8 +7,6 @@ Without recorded tool calls, an undeclared write would run again after each appr
 guardrails and routers are step code and run again, because recording them would need private API.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import time

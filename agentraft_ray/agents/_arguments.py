@@ -5,8 +5,6 @@ arguments cannot serve this purpose, because a default factory or a validator ca
 value in each call.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Mapping

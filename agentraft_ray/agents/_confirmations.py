@@ -1,7 +1,5 @@
 """The risks of a tool call that a human must confirm before the tool runs."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

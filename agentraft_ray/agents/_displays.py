@@ -1,7 +1,5 @@
 """The handlers that show an agent's stream. A viewer who has left must not fail the run."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

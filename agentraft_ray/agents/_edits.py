@@ -1,7 +1,5 @@
 """`edits`, which gives a step function a working copy and returns its new state."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

@@ -3,8 +3,6 @@
 Such a tool acts inside the request, which clients, outages and rejections all repeat.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any

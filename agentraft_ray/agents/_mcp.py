@@ -1,7 +1,5 @@
 """The tools of MCP servers, and the true causes of their failures, which frameworks hide."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass

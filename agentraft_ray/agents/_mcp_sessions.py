@@ -4,8 +4,6 @@ A server may remember a call, such as the selection of a database, for the rest 
 replay connects again and sends none of its recorded calls, so the new session lacks that state.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable

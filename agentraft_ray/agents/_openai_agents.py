@@ -4,8 +4,6 @@ The SDK has no hook that reaches the tools of `as_tool` agents and MCP servers. 
 `openai_agents` wraps `Agent.get_all_tools`, which changes nothing outside a step of this adapter.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

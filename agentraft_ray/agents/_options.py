@@ -1,7 +1,5 @@
 """The declarations about an agent's tools and state, which all adapters accept."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The adapter that runs a PydanticAI agent as a step."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

@@ -1,7 +1,5 @@
 """The stored form of the results of tools and graph nodes, whose types are not declared."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """`run_command`, with which tools and command-line agents work on a step's working copy."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import nullcontext
 from typing import cast

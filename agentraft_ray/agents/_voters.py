@@ -1,7 +1,5 @@
 """The selection of a framework's model by `StepContext.voter`."""
 
-from __future__ import annotations
-
 from agentraft_ray._providers.registry import split_model
 from agentraft_ray.errors import NonRetryableError
 

@@ -1,7 +1,5 @@
 """The state of one `AsyncBatch` object, which all of its operations use."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Collection, Mapping

@@ -1,7 +1,5 @@
 """Text that describes a batch, for terminals and notebooks."""
 
-from __future__ import annotations
-
 import contextlib
 import html
 import importlib

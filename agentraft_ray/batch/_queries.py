@@ -1,7 +1,5 @@
 """Selects, lists and summarizes a batch's rows."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Collection

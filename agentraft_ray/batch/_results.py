@@ -1,7 +1,5 @@
 """The values that a batch returns: its status, its jobs, and its rows with their causes."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Literal, NotRequired, TypedDict

@@ -1,7 +1,5 @@
 """Derives a batch's status from its counters."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace as replace_field
 

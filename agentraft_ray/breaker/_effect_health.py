@@ -4,8 +4,6 @@ Each unknown outcome is a question for a human. A step that asks does not fail, 
 pauses, one outage of a bank would turn a whole batch into questions.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 __all__ = ["MAX_UNKNOWN_IN_A_ROW", "EffectHealth"]

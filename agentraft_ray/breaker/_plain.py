@@ -1,7 +1,5 @@
 """A plain circuit breaker that counts consecutive failures."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from enum import Enum

@@ -5,8 +5,6 @@ in-process runtime, the simulator and an actor can therefore all host it, and a 
 continue from a snapshot.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from dataclasses import dataclass, field
 from typing import Any, Literal

@@ -8,8 +8,6 @@ With independent runs, 58 of 60 fail with a probability of 2e-15 if half of the 
 start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import IntEnum
 

@@ -1,7 +1,5 @@
 """The detection of steps that reject nearly all runs, for one process's breakers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from agentraft_ray.breaker._scoped import BreakerPolicy, LocalPermit

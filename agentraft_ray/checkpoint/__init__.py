@@ -4,8 +4,6 @@ Importing this package does not import a Redis client: `RedisCheckpointStore` is
 access.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agentraft_ray._util.exports import exports

@@ -1,7 +1,5 @@
 """The repair of a server's append-only file whose last write is incomplete."""
 
-from __future__ import annotations
-
 import os
 from io import BufferedReader
 from pathlib import Path

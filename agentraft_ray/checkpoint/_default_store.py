@@ -1,7 +1,5 @@
 """The store of a program that has chosen none, and the rule for effects in it."""
 
-from __future__ import annotations
-
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import Limits

@@ -8,8 +8,6 @@ previous head hash (32 bytes), the ciphertext and the tag. The marker is 0xC0 fo
 plain record starts with, and otherwise 0xC1, which no msgpack value starts with.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import functools

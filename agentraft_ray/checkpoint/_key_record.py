@@ -8,8 +8,6 @@ keep the plain text, and running plain writers would have to be stopped. The old
 the entity leases, so that dropping a key cannot hide a lease.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgspec

@@ -1,7 +1,5 @@
 """Functions that read a run's log as records or as checkpoints."""
 
-from __future__ import annotations
-
 from agentraft_ray._core.protocol.data.records import Record, StepCommitted, decode_record
 from agentraft_ray._core.protocol.folding.apply import apply_record
 from agentraft_ray._core.protocol.state.run_state import RunState

@@ -4,8 +4,6 @@ Checkpoints are encrypted if the run logs are. If a task has no manually saved c
 checkpoints are read from its run's log.
 """
 
-from __future__ import annotations
-
 import json
 from abc import abstractmethod
 

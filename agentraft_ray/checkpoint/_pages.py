@@ -9,8 +9,6 @@ driver cannot run a sealed row again. A Redis Cluster seals nothing, because tha
 another slot. Neither do batches below one page, so that short programs do not import pyarrow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol, Self
 

@@ -1,7 +1,5 @@
 """The retention that a store records with each run."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from agentraft_ray.limits import MAX_RETENTION_S

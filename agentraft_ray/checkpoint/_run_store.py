@@ -8,8 +8,6 @@ who may append, at which position, and that each append happens once. Every call
 is atomic.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

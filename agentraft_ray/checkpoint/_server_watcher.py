@@ -5,8 +5,6 @@ a file in the directory. It ends with the server, and imports only the standard 
 stays small.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

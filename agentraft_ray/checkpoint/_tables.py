@@ -1,7 +1,5 @@
 """The request and the reply of `RunStore.change_table`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

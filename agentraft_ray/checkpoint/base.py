@@ -1,7 +1,5 @@
 """The public store interface, `CheckpointStore`, which receives a copy of each committed output."""
 
-from __future__ import annotations
-
 import time
 from abc import ABC, abstractmethod
 from dataclasses import asdict, dataclass, field

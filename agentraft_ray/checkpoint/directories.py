@@ -5,8 +5,6 @@ directory that Ray deletes. The user's store does not depend on a script's locat
 copied script finds the record of its effects.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

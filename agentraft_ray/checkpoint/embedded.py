@@ -12,8 +12,6 @@ A small process beside each server stops it once the directory is deleted, becau
 could find that server.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import errno

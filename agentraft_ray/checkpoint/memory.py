@@ -4,8 +4,6 @@
 one process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

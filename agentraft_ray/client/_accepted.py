@@ -1,7 +1,5 @@
 """The conversion of an accepted value to the command that the log records for it."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Mapping

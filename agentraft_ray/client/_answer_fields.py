@@ -1,7 +1,5 @@
 """The conversion of a person's entries to the answer that a question's step reads."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Mapping

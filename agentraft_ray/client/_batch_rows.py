@@ -1,7 +1,5 @@
 """The link from a run to its row in a batch."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ logs, not their records. Runs that a coordinator in this process reports as chan
 next poll. Other changes are found by periodically scanning the unfinished runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

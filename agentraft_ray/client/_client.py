@@ -4,8 +4,6 @@ A client executes no steps, and works from any process. It sends decisions throu
 It writes to a log only to fork, retry, prune or erase a run, or to cancel a run that has no owner.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 import uuid

@@ -1,7 +1,5 @@
 """The rules for a human's value for a run that has ended: its result, or a failed step's output."""
 
-from __future__ import annotations
-
 import time
 
 from msgspec.structs import replace

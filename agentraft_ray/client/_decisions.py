@@ -3,8 +3,6 @@
 The run takes the command in `_core/protocol/rules/commands.py`, and keeps it as a `HumanDecision`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

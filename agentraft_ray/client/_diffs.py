@@ -1,7 +1,5 @@
 """The changes of a `Folder`, in a form that a page can draw."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

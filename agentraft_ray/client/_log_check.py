@@ -10,8 +10,6 @@ An audit cannot tell whether a verdict was correct, or whether someone with writ
 store has forged the whole log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -3,8 +3,6 @@
 A run's inbox cannot give a command back, so these decisions wait in one value of the store.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The access to a batch's jobs at their providers, also from a process without the pipeline."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """The review inbox: the waits of all runs and batches in a store."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """The items of the review inbox, with everything that a reviewer needs for a decision."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

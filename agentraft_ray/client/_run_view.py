@@ -1,7 +1,5 @@
 """The detailed view of a run, which is built from its state."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

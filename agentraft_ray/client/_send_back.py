@@ -1,7 +1,5 @@
 """The earlier steps to which a reviewer can send a run back, and the command that does so."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from itertools import islice

@@ -3,8 +3,6 @@
 One periodic query serves all subscribers.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple

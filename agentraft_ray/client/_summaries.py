@@ -1,7 +1,5 @@
 """Paginated lists of runs, built from each run's label and last records, not its whole log."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterable, Sequence

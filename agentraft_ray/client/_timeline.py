@@ -1,7 +1,5 @@
 """The timeline of a run: a page of its log, with a description of each record."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Reading the calls (the trace) of any attempt at a step, even if they were later discarded."""
 
-from __future__ import annotations
-
 from agentraft_ray._core.log.run_log import RunLogs
 from agentraft_ray._core.log.traces import CallReader
 from agentraft_ray._core.protocol.data.records import (

@@ -1,7 +1,5 @@
 """Transcripts: an attempt's calls as JSON data, with guard verdicts, timing and the outcome."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass

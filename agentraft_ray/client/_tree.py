@@ -1,7 +1,5 @@
 """The tree of a whole run: its steps, attempts, agents, calls and verdicts."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace

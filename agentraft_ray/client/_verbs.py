@@ -4,8 +4,6 @@ Each shortcut only finds a wait. All decisions, also those of the command line a
 validated and stored in one place.
 """
 
-from __future__ import annotations
-
 import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Mapping, Sequence

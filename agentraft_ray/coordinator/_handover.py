@@ -4,8 +4,6 @@ Background runs start on their caller's loop, because steps may use clients that
 Flask, and Django under WSGI, end that loop with each request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextvars

@@ -3,8 +3,6 @@
 It hosts one `RunManager` on each event loop that uses it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

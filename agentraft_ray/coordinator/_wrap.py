@@ -3,8 +3,6 @@
 This module assembles the store, verifier and runtime.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

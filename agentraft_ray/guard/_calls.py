@@ -1,7 +1,5 @@
 """Queries of a rule about the earlier calls of its step."""
 
-from __future__ import annotations
-
 import contextlib
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

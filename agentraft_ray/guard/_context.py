@@ -1,7 +1,5 @@
 """The input of a guard's rules: the proposed call, the step's earlier calls, and fresh reads."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import re

@@ -4,8 +4,6 @@ Only a wrapper can gate a function, because listing it cannot change the referen
 call always raises an exception, because code would mistake a returned hint for a receipt.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The entities that a call of an effect changes, as keys for their leases."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The check that a process cannot import an effect without its rules."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import linecache

@@ -1,7 +1,5 @@
 """`Guard`: the effects of an agent, and the rules that each of them must pass before it runs."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

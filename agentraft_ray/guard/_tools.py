@@ -1,7 +1,5 @@
 """Describes functions and framework tools uniformly, without importing any framework."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import inspect

@@ -1,7 +1,5 @@
 """Selection of the text that the user has written."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from enum import Enum
 from typing import Any

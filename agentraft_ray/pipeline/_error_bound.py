@@ -1,7 +1,5 @@
 """`ErrorBound`: the certified policy of a step."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from dataclasses import dataclass, fields

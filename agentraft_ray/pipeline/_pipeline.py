@@ -1,7 +1,5 @@
 """`Pipeline`, a validated graph of steps."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

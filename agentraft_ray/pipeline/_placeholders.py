@@ -1,7 +1,5 @@
 """The placeholders of templates and rubrics, which name inputs and earlier outputs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress

@@ -1,5 +1,6 @@
 """`Prompt`: the step function that `llm` returns."""
 
+# `inspect.signature` would fail on the names that only type checkers import.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence

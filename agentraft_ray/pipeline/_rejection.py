@@ -1,7 +1,5 @@
 """`Rejection`, the rejected output that a retry can repair."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`Step`, its settings and the `step` decorator."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import os

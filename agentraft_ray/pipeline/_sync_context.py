@@ -1,7 +1,5 @@
 """`SyncStepContext`, the static type of the context in a step that is not async."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, Unpack, overload

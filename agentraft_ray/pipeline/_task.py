@@ -1,7 +1,5 @@
 """`Task`, the goal and inputs of a run."""
 
-from __future__ import annotations
-
 import uuid
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

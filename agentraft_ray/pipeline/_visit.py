@@ -1,7 +1,5 @@
 """The part of a task that only the child run of a checked node has."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgspec

@@ -2,5 +2,3 @@
 
 This package requires the `serve` extra.
 """
-
-from __future__ import annotations

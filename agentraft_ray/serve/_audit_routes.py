@@ -1,7 +1,5 @@
 """The routes with which reviewers label a random sample of a batch's outputs."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from typing import Annotated, Any

@@ -3,8 +3,6 @@
 Only the digests of tokens are stored, so reading the tokens file does not reveal them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

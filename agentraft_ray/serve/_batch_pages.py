@@ -3,8 +3,6 @@
 Memory use does not depend on the number of rows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

@@ -3,8 +3,6 @@
 An action on a row follows the same rules as that action on the row's run.
 """
 
-from __future__ import annotations
-
 import pathlib
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """The host that executes a server's runs on a cluster."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The routes that compare two batches, and with which reviewers label the rows that differ."""
 
-from __future__ import annotations
-
 import pathlib
 from collections import Counter
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The routes that correct the result of a run, or enter the output of its failed step."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The documents of a run, as plain text and page images. A file's own bytes are never served."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import itertools

@@ -3,8 +3,6 @@
 The form sends only changed fields, as text, so that JavaScript cannot round a number.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import re

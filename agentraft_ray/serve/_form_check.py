@@ -1,7 +1,5 @@
 """The validation of a form before it is saved, with messages for people who do not code."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

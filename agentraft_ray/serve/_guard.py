@@ -1,7 +1,5 @@
 """ASGI middleware for authentication, host and origin checks, and the limits on requests."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections import Counter

@@ -4,8 +4,6 @@ A line scores the rarity (inverse document frequency) of each value that it cont
 here blocks, and the module needs the extra ``files``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import math

@@ -3,8 +3,6 @@
 The replicas only handle HTTP requests. A cluster executes the runs without going through Serve.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

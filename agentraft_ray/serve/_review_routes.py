@@ -1,7 +1,5 @@
 """The routes of the review inbox, under ``/v1/review``."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The routes under ``/v1`` for runs, the store, and streams of server-sent events."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import hashlib

@@ -3,8 +3,6 @@
 The views of runs are defined in `agentraft_ray.client`.
 """
 
-from __future__ import annotations
-
 import json
 from http import HTTPStatus
 from typing import Annotated, Any, Literal

@@ -4,8 +4,6 @@ A public server needs a proxy for TLS, so that proxy also limits connections, sl
 request rates.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

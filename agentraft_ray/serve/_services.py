@@ -3,8 +3,6 @@
 The host for clusters is in `_cluster_host`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """The factory for the FastAPI application, with its routes, error handlers and monitor."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The entry point for a Ray Serve configuration, such as that of a KubeRay RayService."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

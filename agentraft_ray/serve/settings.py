@@ -1,7 +1,5 @@
 """The settings of the HTTP server: its address, pipelines, tokens and client limits."""
 
-from __future__ import annotations
-
 import ipaddress
 from pathlib import Path
 from typing import Any, ClassVar

@@ -4,8 +4,6 @@ AgentRaft's own log calls pass the run id in `extra`. Messages from step code ar
 step that is running.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import logging

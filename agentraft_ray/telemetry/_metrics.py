@@ -1,7 +1,5 @@
 """Prometheus metrics: their definitions, the per-process registry, and counters for runs."""
 
-from __future__ import annotations
-
 import copy
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping

@@ -7,8 +7,6 @@ semantic-conventions-genai 0.1.0.
 No span contains user or model text, such as a goal, input, output, hint, reasoning or evidence.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

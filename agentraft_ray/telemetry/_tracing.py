@@ -1,7 +1,5 @@
 """OpenTelemetry spans for runs. OpenTelemetry is used only if the process has imported it."""
 
-from __future__ import annotations
-
 import re
 import sys
 import time

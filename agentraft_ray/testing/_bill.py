@@ -7,8 +7,6 @@ This module performs no I/O. The rules are those of November 2026:
 - https://developers.openai.com/api/docs/guides/prompt-caching
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

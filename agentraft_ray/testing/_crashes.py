@@ -1,7 +1,5 @@
 """Simulated crashes of the process that runs a pipeline."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import Callable, Sequence

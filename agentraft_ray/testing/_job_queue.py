@@ -1,12 +1,10 @@
 """The batch jobs of the fake model server. `_wire_jobs` has the providers' formats."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple
 
@@ -82,7 +80,7 @@ class JobQueue:
     address: str = field(default="", init=False, repr=False)
     _answer: _Answer | None = field(default=None, init=False, repr=False)
     _tasks: set[asyncio.Task[None]] = field(default_factory=set, init=False, repr=False)
-    _numbers: itertools.count[int] = field(default_factory=itertools.count, init=False, repr=False)
+    _numbers: Iterator[int] = field(default_factory=itertools.count, init=False, repr=False)
 
     @property
     def running(self) -> list[ScriptedJob]:

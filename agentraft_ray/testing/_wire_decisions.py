@@ -1,7 +1,5 @@
 """The responses of the fake model server to decision requests. This module performs no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 The formats follow the providers' published APIs. This module performs no I/O.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """The HTTP formats of OpenAI's files and batches, and of Anthropic's Message Batches."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Splits a whole response into the events of each provider's stream, and encodes them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple

@@ -9,8 +9,6 @@ Use it to test how your code handles model responses and network failures:
 its address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

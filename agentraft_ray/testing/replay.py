@@ -1,7 +1,5 @@
 """Replay tests that crash a run at a call and compare it with an uninterrupted run."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A verifier that uses the contextual grounding check of Amazon Bedrock Guardrails."""
 
-from __future__ import annotations
-
 import inspect
 import math
 import os

@@ -1,7 +1,5 @@
 """The calling of a verifier, which converts its exceptions and invalid verdicts into faults."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Charges the model calls that the user's code makes during a verdict to that verdict."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager, ExitStack, nullcontext

@@ -1,7 +1,5 @@
 """Checks: plain functions as verifiers, whose parameters are bound by name."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,5 +1,6 @@
 """The base class of verifiers that consist of other verifiers."""
 
+# `inspect.signature` would fail on the names that only type checkers import.
 from __future__ import annotations
 
 from abc import abstractmethod

@@ -1,7 +1,5 @@
 """`DecisionVerifier`: verdicts from the probabilities of a decision model."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Awaitable, Mapping, Sequence

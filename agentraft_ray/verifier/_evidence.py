@@ -1,7 +1,5 @@
 """Splits an output into sentences, and indexes the lines of its sources."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import re

@@ -1,7 +1,5 @@
 """The rule that a verifier abstains if it needs a file that it cannot read."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any

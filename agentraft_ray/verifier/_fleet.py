@@ -1,7 +1,5 @@
 """A verifier whose version is chosen on the cluster, and can change while runs are in progress."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import Protocol, runtime_checkable

@@ -3,8 +3,6 @@
 In other languages, every word counts as a content word.
 """
 
-from __future__ import annotations
-
 __all__ = ["FUNCTION_WORDS", "LANGUAGE_MARKERS", "NEGATIONS", "REPORTING_WORDS"]
 
 

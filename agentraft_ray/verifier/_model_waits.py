@@ -1,7 +1,5 @@
 """Waits for a self-hosted model by callers that cannot be suspended: calls, guards and audits."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import replace

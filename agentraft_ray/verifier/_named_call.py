@@ -1,7 +1,5 @@
 """The call of a check with the values that its parameters name."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from typing import Any

@@ -1,7 +1,5 @@
 """The inputs of a checked node as evidence. Its state mixes sources with the text of models."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from decimal import Decimal
 from typing import Any

@@ -6,8 +6,6 @@ A version is part of a judge's identity, so a new one makes the rows of open bat
 that leaves the prompts of ordinary steps as they are therefore keeps the version.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

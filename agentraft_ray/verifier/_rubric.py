@@ -1,7 +1,5 @@
 """A judge's rubric, whose placeholders refer to values that stay marked as untrusted."""
 
-from __future__ import annotations
-
 import re
 
 from agentraft_ray._util.identity import digest

@@ -1,7 +1,5 @@
 """Selects the evidence that a judge sees when its sources exceed its context."""
 
-from __future__ import annotations
-
 import functools
 import heapq
 import itertools

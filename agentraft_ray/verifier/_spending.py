@@ -1,7 +1,5 @@
 """The cost accounting of one verdict."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator

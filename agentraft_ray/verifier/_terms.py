@@ -1,7 +1,5 @@
 """Splits text into the word stems by which outputs are compared with their sources."""
 
-from __future__ import annotations
-
 import functools
 import re
 import unicodedata

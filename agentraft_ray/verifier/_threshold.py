@@ -1,7 +1,5 @@
 """The base class of verifiers that have one fixed pass threshold for all steps."""
 
-from __future__ import annotations
-
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier._base import Verifier
 

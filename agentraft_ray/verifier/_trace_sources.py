@@ -3,8 +3,6 @@
 Text that a model generated never counts as a source.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal

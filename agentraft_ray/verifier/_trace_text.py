@@ -3,8 +3,6 @@
 Effects and failures that do not fit are always counted in a summary.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Sequence

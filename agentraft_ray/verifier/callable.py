@@ -1,7 +1,5 @@
 """A verifier that wraps a user's function."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Sequence

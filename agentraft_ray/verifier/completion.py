@@ -1,7 +1,5 @@
 """Checks that an agent finished its task, using its final report and its side effects."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 See `tiered` for `TieredVerifier`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable, Sequence, Set

@@ -1,7 +1,5 @@
 """A scripted verifier, for tests of pipelines."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any

@@ -4,8 +4,6 @@ Signs of failure are error messages, error pages, refusals and unfilled template
 every step, so all passes share one verdict object.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """A verifier that validates outputs against a JSON Schema, Pydantic model or Python type."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -4,8 +4,6 @@ A tier escalates if either its score or its confidence is borderline. A judge's 
 scores above every pass, but must still reach the next tier.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import replace

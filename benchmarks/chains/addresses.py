@@ -1,7 +1,5 @@
 """The pipeline of `make run`, beside the same prompts without verification."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import astuple, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The `chains` command."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The `chains fine-tune` command: applies the fine-tuning recipe to the shortest statements."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from pathlib import Path

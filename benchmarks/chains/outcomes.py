@@ -1,7 +1,5 @@
 """The outcomes of statement chains, and their plot by length."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A caching proxy between the pipelines and the models, so that all policies see the same draws."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import hashlib

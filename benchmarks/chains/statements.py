@@ -1,7 +1,5 @@
 """The statements, and the pipeline that reads one. Checks never see the known answer."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

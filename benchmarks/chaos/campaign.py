@@ -31,8 +31,6 @@ It is only reported, unless no run resumes within a minute. Most of it is the ti
 start a process. A failed campaign exits with code 1 and prints its data directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -5,8 +5,6 @@ loss of its actor and leave another pipeline unaffected. Every run must finish o
 again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

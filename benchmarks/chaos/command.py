@@ -1,7 +1,5 @@
 """`python -m benchmarks chaos`: check the guarantees while processes are being killed."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

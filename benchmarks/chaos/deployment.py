@@ -1,7 +1,5 @@
 """The local deployment that the chaos plans disturb."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

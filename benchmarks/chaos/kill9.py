@@ -7,8 +7,6 @@ SIGKILL preserves the kernel's page cache, so this plan does not test power loss
 fsync.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -3,8 +3,6 @@
 The payment service is a file per order, and enforces nothing. Its lines are the oracle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -3,8 +3,6 @@
 Each fault picks a process and waits until that process has work in flight.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

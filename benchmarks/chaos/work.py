@@ -5,8 +5,6 @@ fault happens once across all processes. Only "huge" happens on every attempt, b
 output must fail the run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

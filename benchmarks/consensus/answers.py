@@ -1,7 +1,5 @@
 """The vote keys of the task sets. No key reads a label or an expected answer."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import functools

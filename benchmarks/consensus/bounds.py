@@ -4,8 +4,6 @@ A real audit of a whole set gives each policy's result on each row. Samples are 
 replacement, so the whole set gives the true error rate of a certified policy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import logging

@@ -1,7 +1,5 @@
 """The `consensus` command: its tables, plot and requirements."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import tempfile

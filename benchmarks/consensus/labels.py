@@ -6,8 +6,6 @@ This module shares no code with the votes that it scores.
 Wrong, missing and surplus fields all count.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -1,7 +1,5 @@
 """Replays recorded outputs through batches and chains, with default settings."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import random

@@ -1,7 +1,5 @@
 """Replays recorded extractions through votes by field, and measures how alignment scales."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import random

@@ -1,7 +1,5 @@
 """Runs of airline support agents from tau-bench and tau2-bench, with a label for each write."""
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """The test messages of BANKING77, with the classes that GPT-4 and GPT-3.5 gave them."""
 
-from __future__ import annotations
-
 import csv
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """The `data` command, and the folders in which benchmarks find its results."""
 
-from __future__ import annotations
-
 import gzip
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

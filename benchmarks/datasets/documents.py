@@ -1,7 +1,5 @@
 """The fields that six systems extracted from the invoices, statements and forms of DocuBench."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Reads pinned files from Git repositories. Nothing is checked out, imported or run."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

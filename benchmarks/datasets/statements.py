@@ -1,7 +1,5 @@
 """Tables of real annual reports whose first column adds up to a printed total, from TAT-QA."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

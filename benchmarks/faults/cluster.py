@@ -1,7 +1,5 @@
 """Fault-injection trials on a cluster, which must match in-process trials with the same seed."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

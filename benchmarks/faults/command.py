@@ -1,7 +1,5 @@
 """`python -m benchmarks faults`: run fault-injection sweeps and report them as text or JSON."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """The comparison of one scenario with and without AgentRaft."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from dataclasses import dataclass

@@ -61,8 +61,6 @@ remaining blocks, retries and rollbacks (at most 8). There is no formula for m <
 numbers continue across a rollback.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """`--live`: measure a real verifier on known errors, and use it in place of the simulated one."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """Trials with simulated agents and a real verifier."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

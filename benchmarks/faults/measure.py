@@ -4,8 +4,6 @@ Trials run in one process or several. Their counts are integers that can be adde
 the totals depend only on the scenario, the seed and the number of trials.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import multiprocessing

@@ -1,7 +1,5 @@
 """The reports of `python -m benchmarks faults`: their scenarios, claims and output formats."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import astuple, dataclass, field, replace
 from typing import Any, NamedTuple

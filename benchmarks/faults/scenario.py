@@ -3,8 +3,6 @@
 The package's docstring explains the simulation, and `formulas.py` has the matching predictions.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field

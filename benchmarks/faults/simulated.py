@@ -1,7 +1,5 @@
 """A real pipeline and verifier that act out a `TrialModel` in any process."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import lru_cache

@@ -4,8 +4,6 @@ Every fact in a correct answer is in the task's inputs, so the error type of a w
 from how it was generated.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from agentraft_ray import (

@@ -1,7 +1,5 @@
 """The decorator that turns a measuring function into a command."""
 
-from __future__ import annotations
-
 import functools
 import tempfile
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The processes that drive a long job, of which a benchmark kills one and starts another."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import multiprocessing

@@ -1,7 +1,5 @@
 """A description of the benchmark machine: cores, load, Python version and fsync latency."""
 
-from __future__ import annotations
-
 import os
 import platform
 import statistics

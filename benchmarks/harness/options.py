@@ -1,7 +1,5 @@
 """Options that several benchmarks accept. Call each one like `click.option`, without a name."""
 
-from __future__ import annotations
-
 import tempfile
 from functools import partial
 from pathlib import Path

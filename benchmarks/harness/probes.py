@@ -3,8 +3,6 @@
 A probe always runs the benchmark code of this checkout; only the library differs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """CPU time and resident memory of processes, on Linux."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

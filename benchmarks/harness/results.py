@@ -1,7 +1,5 @@
 """The results of a benchmark, and the files that it leaves."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

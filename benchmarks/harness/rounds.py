@@ -1,7 +1,5 @@
 """The order in which several systems are measured."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 

@@ -1,7 +1,5 @@
 """A blocking form of `Coordinator.map`, for programs that use threads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 

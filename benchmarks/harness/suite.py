@@ -1,7 +1,5 @@
 """Groups of benchmarks that import only the selected one."""
 
-from __future__ import annotations
-
 import pkgutil
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Terminal output in 80 columns: paragraphs, tables, percentages and progress."""
 
-from __future__ import annotations
-
 import io
 import math
 import textwrap

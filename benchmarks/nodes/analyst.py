@@ -1,7 +1,5 @@
 """A text-to-SQL graph of eight nodes, its checks, and three ways to apply them."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

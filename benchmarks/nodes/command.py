@@ -1,7 +1,5 @@
 """The results, tokens, CPU time and storage of checked nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

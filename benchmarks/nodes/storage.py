@@ -1,7 +1,5 @@
 """The size of the logs of a graph that adds one message in each visit of its node."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A sales database, questions about it, and a scripted model that sometimes answers wrongly."""
 
-from __future__ import annotations
-
 import json
 import re
 import sqlite3

@@ -4,8 +4,6 @@ Every step receives the run's document and the previous output. Documents and lo
 the run id, so no cache can serve one run with the data of another.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any, NamedTuple

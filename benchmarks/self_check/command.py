@@ -3,8 +3,6 @@
 The driver needs no GPU. It stops at the first stage that fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import secrets

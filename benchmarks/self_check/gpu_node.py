@@ -1,7 +1,5 @@
 """The parts of the self-check that run on a GPU node, as Ray tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.metadata
 import json

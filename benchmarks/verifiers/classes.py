@@ -4,8 +4,6 @@ A part of a set is the pilot, which the strong model answers and which trains th
 policy then runs the other rows as a real batch. A local server returns the recorded replies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

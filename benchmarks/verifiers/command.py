@@ -1,7 +1,5 @@
 """`python -m benchmarks verifiers`: measure the accuracy of verifiers."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Mapping, Sequence

@@ -6,8 +6,6 @@ real batch. It does so twice: with the whole pilot, and with a pilot that lacks 
 It then simulates long batches, by drawing from the second stage's real predictions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

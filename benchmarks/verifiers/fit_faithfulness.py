@@ -8,8 +8,6 @@ maximizes the likelihood of the outputs' labels and of the marked sentences. Eac
 bias, so that no weight learns which set an output is from.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import hashlib

@@ -1,7 +1,5 @@
 """The overhead of `LLMVerifier` over a provider's SDK, measured against a local fake server."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A load generator that measures the throughput and latency of concurrent verifications."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time

@@ -1,7 +1,5 @@
 """Loading of human-labelled model outputs, and recording of a verifier's verdicts on them."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import random

@@ -1,7 +1,5 @@
 """`python -m benchmarks verifiers prepare`: convert RAGTruth or select outputs for training."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The recall, false alarms and latency of verifiers on pairs of correct and wrong outputs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

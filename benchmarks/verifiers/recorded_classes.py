@@ -1,7 +1,5 @@
 """Runs real batches on a set of classes, against a local server that returns recorded replies."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

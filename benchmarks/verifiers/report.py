@@ -1,7 +1,5 @@
 """Tables of a verifier's accuracy on each labelled set, with thresholds from the tuning split."""
 
-from __future__ import annotations
-
 import math
 import random
 import statistics

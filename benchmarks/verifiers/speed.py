@@ -1,7 +1,5 @@
 """The throughput and latency of verifiers that call a provider's API or vLLM."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import json

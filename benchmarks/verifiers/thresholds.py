@@ -5,8 +5,6 @@ inference with hierarchical data", arXiv:2306.06342). With one output per group,
 the ``ceil((n + 1) * (1 - rate))``-th lowest of n scores.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from fractions import Fraction
 

@@ -1,7 +1,5 @@
 """Compares the share of injected faults that a check stops with its share of real errors."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

@@ -5,8 +5,6 @@ with a random mix of the things that users do in between. The true change is the
 two versions' chances of shipping a right output without help.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import random

@@ -1,7 +1,5 @@
 """`python -m benchmarks versions scale`: what does it cost to compare two large batches?"""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import statistics

@@ -5,8 +5,6 @@ experiment on all of its rows. Only the draw of the rows that differ is repeated
 plays random histories with retries, reviews and effects; see `benchmarks.versions.histories`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

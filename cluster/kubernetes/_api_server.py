@@ -1,7 +1,5 @@
 """The requests that the operator sends to the Kubernetes API server."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Any
 

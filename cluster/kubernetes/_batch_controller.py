@@ -9,8 +9,6 @@ resubmit a RayJob to an existing cluster. Runs are no resources, because etcd wo
 store's load and unencrypted inputs.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The controller of `AgentRaftCluster`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from agentraft_ray.cluster.kubernetes._api_server import ApiError

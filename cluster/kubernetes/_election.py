@@ -4,8 +4,6 @@ The Lease only avoids duplicate work. Two leaders are harmless, because they app
 and a status update fails if the resource has changed since it was read.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import math
 import time

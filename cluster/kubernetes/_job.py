@@ -6,8 +6,6 @@ This module uses the REST API of Ray Jobs, because the requests of Ray's Python 
 timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

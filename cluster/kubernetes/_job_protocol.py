@@ -4,8 +4,6 @@ The container needs the store settings of the Ray pods, `RAY_AUTH_TOKEN`, and ne
 store and to Ray's dashboard port. It needs no access to the Kubernetes API.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Sequence

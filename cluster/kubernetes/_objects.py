@@ -1,7 +1,5 @@
 """The names, labels and pod settings that all rendered objects share."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

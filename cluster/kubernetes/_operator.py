@@ -7,8 +7,6 @@ implementation without a status. The operator cannot read or delete Secrets, or 
 claims, so it never deletes data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

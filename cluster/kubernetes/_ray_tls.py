@@ -9,8 +9,6 @@ KubeRay's own mutual TLS is an alpha feature that requires cert-manager.
 
 # ruff: noqa: PLC0415
 
-from __future__ import annotations
-
 import ipaddress
 import os
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The operations that both controllers use: owned objects, finalizers, conditions and events."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import hashlib

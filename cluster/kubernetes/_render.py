@@ -4,8 +4,6 @@ The operator and `agentraft kubernetes render` both use these functions. The obj
 references; the operator adds them. Secrets are random, and come from `_render_secrets`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import PurePosixPath
 from typing import Any

@@ -1,7 +1,5 @@
 """The network policies of a cluster. They select only the cluster's own pods."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from agentraft_ray.cluster.kubernetes._objects import (

@@ -3,8 +3,6 @@
 The HTTP API has its own Ray cluster, because a RayService replaces its cluster at every upgrade.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The passwords, tokens and keys of a cluster."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import secrets

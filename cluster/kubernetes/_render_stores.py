@@ -3,8 +3,6 @@
 They are separate because the log store must fsync every write and outlive Ray's state.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from agentraft_ray.cluster.kubernetes._objects import (

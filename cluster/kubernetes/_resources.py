@@ -4,8 +4,6 @@ These models are the only definition of the resources: `Resource.parse` validate
 `make crds` generates the CustomResourceDefinitions from them. Field names are camelCase in YAML.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The values that a function was created with, as far as they are the same in every process."""
 
-from __future__ import annotations
-
 import contextlib
 import dis
 import re

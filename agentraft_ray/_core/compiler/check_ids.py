@@ -8,8 +8,6 @@ omitted. So are global variables, which programs change as they run. Source coun
 compiles to the running code, because a file may be edited after its import.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 from collections import Counter

@@ -1,7 +1,5 @@
 """The check that a node can run a pipeline's commands, before any step pays for a model call."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Compiled pipelines: everything a process needs to host runs, except a store and a clock."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """A pipeline without the stages that may abstain, and the verifiers that those stages forbid."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import replace
 from typing import Protocol, runtime_checkable

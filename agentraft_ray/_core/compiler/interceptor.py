@@ -1,7 +1,5 @@
 """The variable through which an evaluation takes over the runs that it starts."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 

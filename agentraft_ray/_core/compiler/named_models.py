@@ -1,7 +1,5 @@
 """The search for a model that a pipeline names, and which therefore limits where its data goes."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """The detection of voters that have different names, but are answered by one model."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from cachetools import LRUCache

@@ -3,8 +3,6 @@
 They ignore comments and formatting. Docstrings count, because those of tools are sent to models.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import hashlib

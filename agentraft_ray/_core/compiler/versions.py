@@ -7,8 +7,6 @@ do not count, so that raising a limit makes no row stale. Source is read when a 
 and a pickled pipeline carries its digests, because files may be replaced while a process runs.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace

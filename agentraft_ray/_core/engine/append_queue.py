@@ -1,7 +1,5 @@
 """Batched writes of a scheduler's pending appends to the store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from copy import copy

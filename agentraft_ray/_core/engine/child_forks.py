@@ -6,8 +6,6 @@ crash the parent's log still leads to the child's effects. The fork records its 
 grandchildren follow the same rule.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from functools import partial

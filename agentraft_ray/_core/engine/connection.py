@@ -1,7 +1,5 @@
 """The interface through which coordinators and batches reach a `RunManager`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from typing import Any, NamedTuple, Protocol
 

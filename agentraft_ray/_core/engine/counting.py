@@ -1,7 +1,5 @@
 """Execution of the commands `CountFields` and `ComputeKeys`, outside the owner's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

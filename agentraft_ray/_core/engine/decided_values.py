@@ -1,7 +1,5 @@
 """The test for whether a process without a program's set-up can apply a run's decisions."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from dataclasses import replace

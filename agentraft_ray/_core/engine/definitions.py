@@ -1,7 +1,5 @@
 """Pipeline definitions, which let other processes load a pipeline by its `definition_id`."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from functools import lru_cache

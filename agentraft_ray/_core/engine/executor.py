@@ -4,8 +4,6 @@ The `Executor` interface is in `scheduler.py`, and the cluster's executor is in
 `actors/remote_executor.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from functools import partial

@@ -1,7 +1,5 @@
 """Forks and collected copies: new runs that share the start of another run's log."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

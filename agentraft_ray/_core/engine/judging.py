@@ -1,7 +1,5 @@
 """Calling a verifier on a step's output, and processing its verdict."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

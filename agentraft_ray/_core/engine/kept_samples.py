@@ -1,7 +1,5 @@
 """The samples that a fork copies from its origin, so that its votes need not draw them again."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from agentraft_ray._core.log.inherited_decisions import replacement_steps

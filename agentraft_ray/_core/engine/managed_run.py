@@ -1,7 +1,5 @@
 """The runs that a `RunManager` holds, and the interface through which it reports on them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections.abc import Awaitable

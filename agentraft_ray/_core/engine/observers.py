@@ -1,7 +1,5 @@
 """Observers of a run: live and replayed events, and mirroring to a user's checkpoint store."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

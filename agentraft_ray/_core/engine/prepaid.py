@@ -1,7 +1,5 @@
 """The delivery of a batch's prepaid replies to steps, because isolated workers have no store."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from agentraft_ray._core.log.batch_fields import BatchFields

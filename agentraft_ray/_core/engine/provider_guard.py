@@ -1,7 +1,5 @@
 """The circuit breakers for the model endpoints that verifiers call."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Recovery: taking ownership of a run, restoring it from its log, and checking its outputs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from typing import Protocol

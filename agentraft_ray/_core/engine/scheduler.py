@@ -5,8 +5,6 @@ of state machines and never waits. It feeds a machine, runs fast verification ru
 other work to an executor, and queues appends for its host to write in batches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import logging

@@ -1,7 +1,5 @@
 """The abstention of a first stage that its batch has stopped, because its input has drifted."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline

@@ -1,7 +1,5 @@
 """Execution of many runs with limited concurrency, for `Coordinator.map`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """The encrypted fields of a batch's table. A run reads them to find its own row."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The decisions in child runs, for the runs that replace those children."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterable
 from operator import attrgetter

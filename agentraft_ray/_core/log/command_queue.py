@@ -5,8 +5,6 @@ the run. The queue only identifies the runs to check, so a lost entry delays a c
 next check of all runs but never loses it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

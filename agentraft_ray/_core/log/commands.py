@@ -3,8 +3,6 @@
 Decisions and cancellations go through a run's inbox.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

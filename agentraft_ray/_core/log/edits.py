@@ -1,7 +1,5 @@
 """The conversion of a reviewer's edit, which is JSON, to the type of its step."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The storage of folders' bases in the blobs of a run. See `_folders.bases`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any

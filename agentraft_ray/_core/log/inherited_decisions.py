@@ -3,8 +3,6 @@
 The run receives copies with their values, so it does not depend on the other logs afterwards.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import time

@@ -1,7 +1,5 @@
 """The retention that a new run inherits from its parent, its origin or its batch."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from weakref import WeakKeyDictionary

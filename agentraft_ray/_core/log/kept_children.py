@@ -1,7 +1,5 @@
 """The contents of a child run's log that keep it from running again with its parent."""
 
-from __future__ import annotations
-
 from agentraft_ray._core.log.commands import command_event
 from agentraft_ray._core.log.run_log import RunLogs
 from agentraft_ray._core.protocol.data.command_types import Answer, Approve, Edit, Pick

@@ -3,8 +3,6 @@
 The first log record has the same fields, but also the task's inputs, which may be megabytes.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from agentraft_ray._core.protocol.state.run_state import RunState

@@ -3,8 +3,6 @@
 The coordinator stops dispatching steps while the renewal of its lease is overdue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

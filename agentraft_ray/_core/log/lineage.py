@@ -11,8 +11,6 @@ A parent stops the effects of a child run and its descendants in the same way. A
 until it is forked or stopped, or its task is corrected or leaves its batch.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from functools import partial

@@ -1,7 +1,5 @@
 """The effects of a run and its descendants, in the form in which a question lists them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 The owner of a run is notified through its queue instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

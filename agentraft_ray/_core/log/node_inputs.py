@@ -4,8 +4,6 @@ Each visit of a node receives the graph's whole state, so a copy for each visit 
 square of the visits. Instead, a blob holds only the difference from the previous visit's inputs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from compression import zstd
 from typing import NamedTuple

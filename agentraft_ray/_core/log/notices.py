@@ -1,7 +1,5 @@
 """Notices about runs for batch drivers. They are not stored, and a lost notice only costs time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -3,8 +3,6 @@
 A committed output is decoded on each access, and loaded from the store if it is not in memory.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, KeysView, Mapping, Sequence
 from typing import Any, Protocol, cast

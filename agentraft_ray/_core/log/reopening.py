@@ -1,7 +1,5 @@
 """The reopening of an ended run's log, for a retry or for a human's decision."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Access to run logs in a store: creating, claiming and reading runs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

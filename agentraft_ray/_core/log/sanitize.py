@@ -1,7 +1,5 @@
 """Conversion of error texts and verdicts from user code to plain values for the log."""
 
-from __future__ import annotations
-
 import numbers
 from collections.abc import Mapping
 from typing import Any

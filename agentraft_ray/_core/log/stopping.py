@@ -8,8 +8,6 @@ arrive late. A step that returns also stops the children that it has left runnin
 `task.cancel()` need not be awaited, and `gather` cancels nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """A small value in the store that several processes change by compare-and-swap."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Awaitable, Callable
 

@@ -3,8 +3,6 @@
 A task is encoded once, by the coordinator. Each reader decodes its own copy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 from collections.abc import Mapping

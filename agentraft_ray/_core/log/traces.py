@@ -8,8 +8,6 @@ once and readers need no framework. The end of a child run has a copy of its eff
 calls, because a certificate covers only its own log, and the child's log can expire.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import time

@@ -9,8 +9,6 @@ the log. There is no index by score, which would double the writes and reveal th
 encrypted store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import product
 

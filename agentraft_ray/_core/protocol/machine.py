@@ -11,8 +11,6 @@ A host drives it in a loop:
 While an append is in flight, keep feeding events but do not call `take_ready`.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from functools import partial

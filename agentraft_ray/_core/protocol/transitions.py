@@ -1,7 +1,5 @@
 """The transition table: which rule handles an event or a timeout in each phase of an attempt."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 A child's id is derived from its parent, so a restarted step finds the same child again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -6,8 +6,6 @@ The owner counts when no sample is running, and logs the result, so the protocol
 Records of different classes never agree, because in a union the class is the answer.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass

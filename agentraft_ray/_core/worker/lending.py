@@ -1,7 +1,5 @@
 """Releases a step's concurrency slot while it waits for another run, to avoid deadlocks."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections import Counter

@@ -1,7 +1,5 @@
 """The circuit breakers of runs that execute in this process."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A watchdog that logs the step or verifier that is blocking an event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """The keys by which a step's outputs agree."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from agentraft_ray._core.compiler.compiled_pipeline import StepFunction

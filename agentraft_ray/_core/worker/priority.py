@@ -1,7 +1,5 @@
 """Queue ordering that puts interactive runs ahead of batch runs."""
 
-from __future__ import annotations
-
 import bisect
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The exceptions of a step that reject a reply or action, so that the retry receives feedback."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agentraft_ray._core.log.sanitize import checked_verdict, describe_for_log

@@ -1,7 +1,5 @@
 """One attempt at a step function, with its clock, its cost and its outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -3,8 +3,6 @@
 Both the local executor and cluster workers use this module.
 """
 
-from __future__ import annotations
-
 from agentraft_ray import _patches
 from agentraft_ray._core.compiler.compiled_pipeline import CompiledPipeline
 from agentraft_ray._core.log.outputs import AncestorOutputs, StoredOutputs

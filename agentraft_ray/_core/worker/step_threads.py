@@ -1,7 +1,5 @@
 """Execution of sync steps in a limited number of threads."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

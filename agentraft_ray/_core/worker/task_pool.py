@@ -3,8 +3,6 @@
 A task runs jobs one after another, so that a step that never waits does not need its own task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import operator

@@ -1,7 +1,5 @@
 """Reads the records of Arrow's tables and of Parquet files exactly, or rejects them."""
 
-from __future__ import annotations
-
 import datetime as dt
 import sys
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The types and the rules for columns that all formats of tables share."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import zlib

@@ -1,7 +1,5 @@
 """Reads and writes CSV and TSV, with an escape that keeps spreadsheets from evaluating text."""
 
-from __future__ import annotations
-
 import codecs
 import csv
 import itertools

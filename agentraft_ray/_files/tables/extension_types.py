@@ -3,8 +3,6 @@
 pyarrow converts most extension types to their storage, so a month of pandas would become 672.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator
 from typing import Any

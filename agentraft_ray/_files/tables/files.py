@@ -1,7 +1,5 @@
 """Reads the records of a table in any supported format."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Each item then passes the rules of JSON Lines, which a streaming parser such as 
 again.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

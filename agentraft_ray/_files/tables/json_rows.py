@@ -1,7 +1,5 @@
 """Reads the rows of JSON Lines and of a JSON array exactly, or rejects them."""
 
-from __future__ import annotations
-
 import decimal
 import itertools
 import json

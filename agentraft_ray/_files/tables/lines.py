@@ -1,7 +1,5 @@
 """Reads the lines of a plain or compressed text file."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import io

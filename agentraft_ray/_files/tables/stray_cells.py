@@ -3,8 +3,6 @@
 calamine allocates every cell up to the last value, so a file of 5 KB could take gigabytes.
 """
 
-from __future__ import annotations
-
 import re
 import zipfile
 

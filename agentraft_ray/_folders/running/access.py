@@ -1,7 +1,5 @@
 """The options that decide what a command can reach."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Running a command in a working copy, and finding out beforehand whether that can work."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Running a command in the sandbox, where a working copy takes the place of its original."""
 
-from __future__ import annotations
-
 import os
 import re
 import tempfile

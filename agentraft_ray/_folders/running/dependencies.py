@@ -1,7 +1,5 @@
 """The installed packages in a captured directory. No copy has them, so a command borrows them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading

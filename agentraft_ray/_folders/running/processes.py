@@ -1,7 +1,5 @@
 """A process whose time and output are bounded, and whose children end with it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The changes that would let a step pass its tests without repairing anything."""
 
-from __future__ import annotations
-
 import configparser
 import json
 import os

@@ -3,8 +3,6 @@
 The sandbox starts with an empty root, so a path that nobody has listed does not exist in it.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import re

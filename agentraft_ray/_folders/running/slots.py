@@ -1,7 +1,5 @@
 """A limit on the checks whose commands run at the same time in this process."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ A tool often lies in the home directory, beside credentials. So its installation
 its layout. Only the host's files are inspected, because a model writes those of a working copy.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import os

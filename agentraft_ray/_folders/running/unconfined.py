@@ -1,7 +1,5 @@
 """Running a command without the sandbox, but still on the copy instead of its original."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -8,8 +8,6 @@ of its own. A framework's client keeps its retries, because disabling them needs
 No request is changed to ask for usage, because compatible servers may reject that option.
 """
 
-from __future__ import annotations
-
 from agentraft_ray._providers.hooks.exchange import (
     ModelRecorder,
     ModelRequest,

@@ -3,8 +3,6 @@
 Decoding all earlier messages again would be the largest cost of a turn in a long conversation.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 

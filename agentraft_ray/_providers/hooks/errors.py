@@ -5,8 +5,6 @@ SDK's base exception. A `BaseException` could not be caught as `OutputRejected`,
 frameworks.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import sys

@@ -1,7 +1,5 @@
 """The reading and writing of streamed responses: server-sent events, JSON lines and AWS events."""
 
-from __future__ import annotations
-
 import base64
 import json
 import struct

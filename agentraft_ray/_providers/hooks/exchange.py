@@ -1,7 +1,5 @@
 """A model request, and the interfaces through which a step meters, limits and records it."""
 
-from __future__ import annotations
-
 import functools
 import json
 import logging

@@ -1,7 +1,5 @@
 """The path of one HTTP request through the recorder, the meter and the rate limits."""
 
-from __future__ import annotations
-
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping

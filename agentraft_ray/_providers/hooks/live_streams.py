@@ -1,7 +1,5 @@
 """The relay of a recorded stream, whose caller receives the events while they arrive."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import queue

@@ -3,8 +3,6 @@
 Other services use paths such as `/v1/messages` too, so a path alone is not enough.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import replace

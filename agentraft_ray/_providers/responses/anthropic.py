@@ -1,7 +1,5 @@
 """Anthropic's Messages format."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Bedrock's Converse and ConverseStream formats."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any

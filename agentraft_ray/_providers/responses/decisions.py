@@ -1,7 +1,5 @@
 """The responses of decision models, in the formats of System One and of OpenAI's Decisions API."""
 
-from __future__ import annotations
-
 import json
 
 from agentraft_ray._providers.responses.openai import usage_in

@@ -1,7 +1,5 @@
 """Gemini's generateContent format, with field names in camel case."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import replace

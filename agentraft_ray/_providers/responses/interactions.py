@@ -1,7 +1,5 @@
 """The format of Gemini's Interactions API, whose response is a list of steps."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import replace

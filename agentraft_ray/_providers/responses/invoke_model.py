@@ -1,7 +1,5 @@
 """Bedrock's InvokeModel, whose bodies have the format of each model's vendor."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

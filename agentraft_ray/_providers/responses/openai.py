@@ -1,7 +1,5 @@
 """OpenAI's Chat Completions and Responses formats."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from typing import Any

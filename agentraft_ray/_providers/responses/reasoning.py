@@ -1,7 +1,5 @@
 """The removal of reasoning that a server has left in the text of a reply."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Callable, Iterator, Sequence

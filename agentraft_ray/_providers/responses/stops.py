@@ -1,7 +1,5 @@
 """The stop reasons of all providers, in one table because a gateway may pass on any of them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum
 

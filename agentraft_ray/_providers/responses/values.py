@@ -1,7 +1,5 @@
 """The provider-neutral description of a model's response."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields

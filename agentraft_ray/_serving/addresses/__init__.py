@@ -18,8 +18,6 @@ writes an empty manifest first and the complete one last, because object stores 
 folder.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Models in a folder of this machine."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

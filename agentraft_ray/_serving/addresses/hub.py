@@ -1,7 +1,5 @@
 """Models on the Hugging Face Hub, which `huggingface_hub` downloads into its own cache."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import os

@@ -1,7 +1,5 @@
 """Models in an object store, their copies on a machine, and the saving of a model."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib

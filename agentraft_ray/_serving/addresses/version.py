@@ -1,7 +1,5 @@
 """The files that make up a model, and their digest."""
 
-from __future__ import annotations
-
 import contextlib
 import fnmatch
 import hashlib

@@ -4,8 +4,6 @@ The classifier predicts a step's class from the step's inputs. An engine only su
 the encoder's token vectors.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 import math

@@ -1,7 +1,5 @@
 """Runs a trained encoder with PyTorch, for both training and verdicts."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """An engine that runs a trained encoder in a thread of this process."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Sequence

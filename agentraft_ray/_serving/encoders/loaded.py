@@ -3,8 +3,6 @@
 They are not attributes of a verifier or step, because a cluster receives those in pickled form.
 """
 
-from __future__ import annotations
-
 import threading
 
 from cachetools import LRUCache, cached

@@ -1,7 +1,5 @@
 """The part of a classifier's training record that lets it answer as the first stage of a step."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agentraft_ray._serving.addresses import ModelVersion

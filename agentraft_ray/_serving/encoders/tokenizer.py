@@ -1,7 +1,5 @@
 """The tokenizer of a trained encoder. Every engine receives the same token ids from it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any

@@ -5,8 +5,6 @@ authentication and that SDK. Requests are not batched, because a batch would end
 reply. A server's start or loss is a harmless outage, because a request has no effect and no bill.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Mapping

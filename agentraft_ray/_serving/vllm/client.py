@@ -1,7 +1,5 @@
 """The HTTP client for vLLM's server, whether AgentRaft or the user runs it."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import importlib

@@ -1,7 +1,5 @@
 """The command line and environment of ``vllm serve``."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import os
 import re

@@ -1,7 +1,5 @@
 """Assigns the GPUs of this process to its vLLM servers, each of which would take the first."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

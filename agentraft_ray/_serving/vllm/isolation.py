@@ -8,8 +8,6 @@ Groups of the square root of the suspects need two further starts, each of which
 Halving would need eight for 256 requests, and single requests would leave the GPU almost idle.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import threading

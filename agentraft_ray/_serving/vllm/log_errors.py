@@ -4,8 +4,6 @@
 phrase changes, only advice or a retry is lost.
 """
 
-from __future__ import annotations
-
 import re
 
 __all__ = ["PHRASES", "advice_for", "is_disturbed", "root_error"]

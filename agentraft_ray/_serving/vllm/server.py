@@ -4,8 +4,6 @@ A server listens on a Unix socket in a private directory, because vLLM's
 ``--api-key`` does not protect ``/classify`` and ``/pooling``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib

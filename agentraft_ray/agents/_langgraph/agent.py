@@ -7,8 +7,6 @@ No checkpointer is used. It would be exact only between nodes, store the whole s
 and change values such as tuples.
 """
 
-from __future__ import annotations
-
 import base64
 import inspect
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence

@@ -4,8 +4,6 @@ An interrupt is answered where it is raised, and only that node or tool restarts
 is needed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -3,8 +3,6 @@
 That graph gives the node all that LangGraph provides, such as its runtime, store and interrupts.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Awaitable, Callable
 from functools import partial

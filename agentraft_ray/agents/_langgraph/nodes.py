@@ -1,7 +1,5 @@
 """`Node`, and the conversion of ``checks=`` to one pipeline for each checked node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass, replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The state of one execution of a graph step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Validation of a checked node's update against the graph's state, before it is committed."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The calls of LangChain tools, whether a `ToolNode` or the code of a node makes them."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import traceback

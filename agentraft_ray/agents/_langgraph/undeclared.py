@@ -8,8 +8,6 @@ These records are read from the logs of the run and its forks. They are not part
 because a rollback discards the journal but not the action.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The result of a checked node as one dict, on which checks, votes, reviewers and faults work."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator, Mapping
 from decimal import Decimal

@@ -4,8 +4,6 @@ LangGraph's own serializer is not used, because it turns tuples into lists and r
 validators when it reads.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import itertools

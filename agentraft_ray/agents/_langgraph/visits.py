@@ -1,7 +1,5 @@
 """The graph's side of checked nodes: it numbers their visits, and runs each as a child run."""
 
-from __future__ import annotations
-
 import functools
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping

@@ -5,8 +5,6 @@ checkpointer, and neither can replace the result of a call. Outside a graph step
 call the original methods.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import AsyncIterator, Iterator

@@ -4,8 +4,6 @@ The SDK calls this method before each turn, also for an agent that a tool or han
 is the one place that sees every tool.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Journaled calls on behalf of a framework, which must not catch the errors that end a step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Any, NoReturn

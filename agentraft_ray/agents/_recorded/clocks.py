@@ -1,7 +1,5 @@
 """The removal of the current time from a prompt, so that a later execution recognizes it."""
 
-from __future__ import annotations
-
 import re
 import time
 from datetime import UTC, datetime

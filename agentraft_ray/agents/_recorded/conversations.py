@@ -1,7 +1,5 @@
 """The conversations that the model requests of one execution form."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections import defaultdict

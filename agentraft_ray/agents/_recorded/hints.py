@@ -1,7 +1,5 @@
 """The feedback that `recorded` adds to a step's model requests."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

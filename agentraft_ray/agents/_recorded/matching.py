@@ -1,7 +1,5 @@
 """The assignment of recorded responses to requests that may have changed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import NamedTuple, TypedDict

@@ -1,7 +1,5 @@
 """The messages of a model request, in any wire format."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator, Mapping, Sequence

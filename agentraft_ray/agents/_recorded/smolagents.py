@@ -1,7 +1,5 @@
 """A recorded step that runs an agent of smolagents."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any
 

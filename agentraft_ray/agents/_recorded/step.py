@@ -1,7 +1,5 @@
 """The wrapper that records the SDK calls of a step function."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Collection, Iterator

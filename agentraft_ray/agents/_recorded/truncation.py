@@ -4,8 +4,6 @@ Ollama silently drops the oldest messages until the rest fits its context, so th
 task. As in `context_window`, the only sign is a token count that does not grow with the prompt.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agentraft_ray._providers.callers import is_incomplete_allowed

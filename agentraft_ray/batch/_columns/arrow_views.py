@@ -1,7 +1,5 @@
 """Handles the view types of Polars and Delta, which pyarrow cannot filter or always convert."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

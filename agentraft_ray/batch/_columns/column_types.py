@@ -5,8 +5,6 @@ annotation gives no scale for decimals, so tables have a minimum. Blocks have a 
 no block knows the values of the others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import enum

@@ -5,8 +5,6 @@ leaves no empty column forever. Blocks use the columns of all versions, because 
 schema.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from functools import reduce

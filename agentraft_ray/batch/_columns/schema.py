@@ -4,8 +4,6 @@ The typed output columns are stored with the batch as a map from field names to 
 a process without the pipeline exports the same schema.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import logging

@@ -3,8 +3,6 @@
 All functions in this module block.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -6,8 +6,6 @@ after repeated kills or concurrent exports. An edit between the last check and t
 detected.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """The results for rows that the caller holds. A row never gets the result of other content."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Collection, Sequence
 from functools import partial
 from typing import Any

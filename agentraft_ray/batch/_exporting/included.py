@@ -1,7 +1,5 @@
 """The input columns and step outputs that a table of results reads from the logs of its rows."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Builds a Ray Dataset of results. This module imports Ray, so it is imported on first use."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import ray

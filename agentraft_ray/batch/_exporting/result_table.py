@@ -7,8 +7,6 @@ twice. A result column whose name is taken gets a prefix, because `status` and `
 input columns.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

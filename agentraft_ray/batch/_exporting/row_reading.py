@@ -1,7 +1,5 @@
 """Builds the public rows of a batch from its entries, a chunk at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Self

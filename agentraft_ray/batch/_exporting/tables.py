@@ -1,7 +1,5 @@
 """Reads the results of a batch's rows into a table, and writes that table to files."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The cells of rows without a run, which only the batch's input has."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections import Counter

@@ -3,8 +3,6 @@
 Everything here blocks, and the module needs the extra ``excel``.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import math
 import re

@@ -1,7 +1,5 @@
 """The purchase of the first replies of one sample of one step."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from agentraft_ray._core.protocol.data.messages import PrepaidReply

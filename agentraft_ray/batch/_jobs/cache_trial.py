@@ -1,7 +1,5 @@
 """The choice between the prompt cache and a job, from what live requests have cost."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter, defaultdict, deque

@@ -1,7 +1,5 @@
 """The cancellation of the jobs that no row awaits any longer."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Follows a batch's jobs at their providers, until their copies are deleted."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

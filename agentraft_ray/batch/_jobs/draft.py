@@ -1,7 +1,5 @@
 """The requests of a job that is not submitted yet, and their submission."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import time

@@ -1,7 +1,5 @@
 """The handling of a provider's errors while a batch submits and collects jobs."""
 
-from __future__ import annotations
-
 import time
 
 from agentraft_ray._providers import ProviderConfig, without_secrets

@@ -4,8 +4,6 @@ A reply is paid for when it reaches its row, and a job's other replies when the 
 Until then, the job holds a reserve. Runs add only the `Cost.live` part of their spending.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

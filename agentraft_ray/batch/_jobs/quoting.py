@@ -1,7 +1,5 @@
 """The body and the price of one request in a job."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The first requests that a row is certain to make again, after a retry or a changed input."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """One round of purchases, which takes as many rows as the budget covers."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection, Sequence

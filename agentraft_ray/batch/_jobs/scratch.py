@@ -1,7 +1,5 @@
 """A list in a temporary file, for the requests and rows that wait in a driver."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from agentraft_ray._core.log.run_log import RunLogs

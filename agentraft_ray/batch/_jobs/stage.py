@@ -3,8 +3,6 @@
 A row has no run while it waits, and is only on disk. Afterwards it starts as usual.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """The requests that every row is certain to make, and that a provider accepts in a job."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The warning that a random sample may cost more per row than its whole batch."""
 
-from __future__ import annotations
-
 from agentraft_ray._batch_table.counters import Amount
 
 __all__ = ["MISSED_CACHE", "has_missed_cache"]

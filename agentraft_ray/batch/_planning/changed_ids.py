@@ -1,7 +1,5 @@
 """The recognition of rows with effects that have returned under another id."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from decimal import Decimal, InvalidOperation

@@ -9,8 +9,6 @@ includes one expensive row, because a sample may lack retries. The slope is draw
 the proportional one, as far as the sizes leave it open.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from statistics import fmean

@@ -5,8 +5,6 @@ judges and caches. The costs come from the logs, because an entry cannot separat
 discarded work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

@@ -4,8 +4,6 @@ Failed rows do not count, because correcting them is the usual repair. Columns t
 cannot be ignored, because code, checks and judges may read any input.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import logging

@@ -1,7 +1,5 @@
 """The plan of a `run`, `retry` or `fork`, as the user sees it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import asdict, dataclass, field
 from typing import Any, Literal, get_args

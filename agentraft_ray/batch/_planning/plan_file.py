@@ -5,8 +5,6 @@ instead. Streams and iterators are copied, because repeating their query or comp
 other rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Literal, NamedTuple
 

@@ -3,8 +3,6 @@
 Each row is changed on its own, so an interrupted plan is completed by planning again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

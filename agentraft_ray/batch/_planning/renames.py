@@ -1,7 +1,5 @@
 """The renaming of a document's row, which keeps its key and therefore its runs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agentraft_ray._batch_table.table import Transaction

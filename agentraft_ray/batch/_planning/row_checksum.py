@@ -3,8 +3,6 @@
 A flag would have to be cleared by every writer of entries, such as blocks and interrupted plans.
 """
 
-from __future__ import annotations
-
 from msgspec import msgpack
 
 from agentraft_ray._batch_table.entry import Entry

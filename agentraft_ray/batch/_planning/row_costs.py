@@ -1,7 +1,5 @@
 """The cost of a finished row with live requests, and with the providers' jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

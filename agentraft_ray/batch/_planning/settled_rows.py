@@ -1,7 +1,5 @@
 """Finds the input rows that a plan can compare without their tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 from agentraft_ray._batch_table.entry import Entry

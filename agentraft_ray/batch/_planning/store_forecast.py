@@ -3,8 +3,6 @@
 The sizes were measured as the growth of Valkey's `used_memory`, with one prompt for each row.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The rows that a plan cannot read, because their pages are missing from the archive."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import AsyncIterator, Iterator
 

@@ -1,7 +1,5 @@
 """The comparison of an output with a known answer."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

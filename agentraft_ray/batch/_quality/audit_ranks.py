@@ -1,7 +1,5 @@
 """The random sample of a batch's audit, and the rows for which it can speak."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ by their start, because a retry moves the end. A copy ends at the first success,
 correction would hide a shipped error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import heapq

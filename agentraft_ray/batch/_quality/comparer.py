@@ -6,8 +6,6 @@ too. Unfinished rows prevent a verdict, because they may be the hard ones. So do
 because reading a verdict after every few labels multiplies its false alarms.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

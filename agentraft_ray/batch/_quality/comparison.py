@@ -1,5 +1,6 @@
 """The result of comparing two versions on the same rows: `BatchComparison`."""
 
+# `inspect.signature` would fail on the names that only type checkers import.
 from __future__ import annotations
 
 import html

@@ -1,7 +1,5 @@
 """The decisions on rows that do not wait: corrections, entered outputs and the labels of audits."""
 
-from __future__ import annotations
-
 import contextlib
 import uuid
 from collections.abc import AsyncIterator

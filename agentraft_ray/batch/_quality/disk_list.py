@@ -1,7 +1,5 @@
 """A list on disk, so that the memory of an evaluation or a comparison does not grow with it."""
 
-from __future__ import annotations
-
 import tempfile
 import threading
 import weakref

@@ -1,7 +1,5 @@
 """The warning for a batch whose review share differs from that of an error bound's sample."""
 
-from __future__ import annotations
-
 import logging
 import random
 from contextlib import suppress

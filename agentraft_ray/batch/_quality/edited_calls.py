@@ -3,8 +3,6 @@
 An experiment may reuse a recorded result only if the code that produced it is unchanged.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from dataclasses import dataclass, field

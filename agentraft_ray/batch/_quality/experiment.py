@@ -7,8 +7,6 @@ reused when its version is adopted, because they were made with imitated effects
 rows' decisions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

@@ -3,8 +3,6 @@
 The grades are stored with the row, so that a report needs neither the pipeline nor the logs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

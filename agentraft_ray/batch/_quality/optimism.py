@@ -1,7 +1,5 @@
 """Finds out whether the labels of a comparison may have shaped the new version."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

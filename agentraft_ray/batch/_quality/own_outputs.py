@@ -1,7 +1,5 @@
 """Reads what the pipeline itself has made of a row, before any human's decision."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass, field, replace
 

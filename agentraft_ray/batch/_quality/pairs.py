@@ -1,7 +1,5 @@
 """Matches the rows of two batches, and grades the outputs that differ."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 A live lookup would see the batch's own effects, so identical code would differ in every row.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Collection, Iterator

@@ -1,7 +1,5 @@
 """The report of what verification did in a batch."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterable, Iterator, Mapping
 from dataclasses import asdict, dataclass

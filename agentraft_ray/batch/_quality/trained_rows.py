@@ -1,7 +1,5 @@
 """Recognizes a row by its content, so that a copy of a training row never tests a verifier."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Collection, Container, Iterable, Sequence

@@ -4,8 +4,6 @@ pandas has its own reader, because Arrow would change its object columns, and wi
 of stored rows.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import weakref

@@ -1,7 +1,5 @@
 """The recognition of rows that differ from the inputs of their runs only by dropped columns."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 

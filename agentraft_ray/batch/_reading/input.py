@@ -3,8 +3,6 @@
 pandas, Arrow and Ray are recognized without importing them. Everything here blocks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import decimal
 import itertools

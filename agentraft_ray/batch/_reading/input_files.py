@@ -1,7 +1,5 @@
 """Lists the input files of a batch. Local files need no pyarrow. Everything here blocks."""
 
-from __future__ import annotations
-
 import contextlib
 import fnmatch
 import hashlib

@@ -1,7 +1,5 @@
 """The columns, types and index of a batch's input, which its table of results repeats."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence

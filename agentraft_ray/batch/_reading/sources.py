@@ -3,8 +3,6 @@
 pandas, Polars, Arrow and Ray are recognized without importing them. Everything here blocks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Bulk decisions, which `AsyncBatch` and the HTTP API apply to the waits of selected rows."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -1,7 +1,5 @@
 """The interface of `Coordinator`, which creates batches and therefore imports this package."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

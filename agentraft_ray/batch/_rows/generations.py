@@ -4,8 +4,6 @@ A row has at most one run that can make progress: an unfinished run is cancelled
 forked, and the fork inherits its effects and idempotency keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass

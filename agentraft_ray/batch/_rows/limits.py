@@ -5,8 +5,6 @@ run inside transactions on the batch's counters, so they hold across processes a
 rule that reads a counter states how many concurrent increments leave its decision unchanged.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import Counter

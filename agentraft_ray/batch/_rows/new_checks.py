@@ -1,7 +1,5 @@
 """The decision whether a row that is retried keeps its outputs, and only runs new verifiers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from agentraft_ray._batch_table.entry import Entry, Redo

@@ -1,7 +1,5 @@
 """Copies the state of runs into the rows of a batch. The log is the source of truth."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ Rows are compared by position, because those that do not pass often end later. A
 outcome counts against a warning. So do retries, which would select the rows that are hard.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from agentraft_ray._batch_table.first_ends import FirstEnds

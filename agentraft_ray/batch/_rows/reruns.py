@@ -4,8 +4,6 @@ A user who retries the wrong or failed rows selects them by their outcome. Neith
 their new outputs, nor the batch without these rows, shows how good a version is.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """The rules by which an input or a request changes one row. They read no other row."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from agentraft_ray._batch_table.counters import NOTHING

@@ -1,7 +1,5 @@
 """The rules by which a table or a human changes the right answer of a row. They read no store."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec.structs import replace

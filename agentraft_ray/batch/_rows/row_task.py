@@ -1,7 +1,5 @@
 """A row on its way to a driver's slots."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from agentraft_ray._batch_table.entry import Entry

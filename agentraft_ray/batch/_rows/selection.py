@@ -1,7 +1,5 @@
 """The selection of a batch's rows by filters."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TypedDict

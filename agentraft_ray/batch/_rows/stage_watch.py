@@ -10,8 +10,6 @@ The test uses the mean probability instead of the share of abstentions, because 
 each prediction, at any threshold.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

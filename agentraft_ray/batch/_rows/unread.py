@@ -3,8 +3,6 @@
 The head names the inputs whose remaining rows are cancelled. A driver adds these rows as cancelled.
 """
 
-from __future__ import annotations
-
 from agentraft_ray._batch_table.head import Head
 from agentraft_ray._batch_table.table import BatchTable
 from agentraft_ray._util.display import format_count

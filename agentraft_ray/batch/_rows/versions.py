@@ -3,8 +3,6 @@
 The id contains a label for each step whose code differs from the code that the batch first ran.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ waiting outputs and approvals. No coordinator claims its run, because a step may
 declaring an effect.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 from agentraft_ray._core.log.run_log import RunLogs

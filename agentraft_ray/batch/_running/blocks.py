@@ -1,7 +1,5 @@
 """Runs blocks of rows without a plan, for `process` and `map_dataset`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sized

@@ -1,7 +1,5 @@
 """Cancels the rows of a batch, and deletes a batch."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 

@@ -1,7 +1,5 @@
 """Plans a `run`, `retry` or `fork`, applies the plan, and runs the rows."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

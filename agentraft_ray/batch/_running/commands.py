@@ -1,7 +1,5 @@
 """The validated arguments of a `run`, `retry` or `fork`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import partial
 from typing import NamedTuple

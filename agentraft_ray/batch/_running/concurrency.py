@@ -10,8 +10,6 @@ report a refusal at once, because refused rows end last. After the first effect,
 is the initial limit, because the systems that effects write to may not refuse excess load.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ marked as running before its run is created, run ids are derived from row ids, a
 not copied to its row is still in the run's log. Drivers that have the same row follow the same run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Runs the rows that an experiment has drawn from a batch."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Describes the unavailable service for which a driver's rows wait."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import time

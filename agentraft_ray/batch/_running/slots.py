@@ -1,7 +1,5 @@
 """The concurrency limit that the drivers of one batch share on one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

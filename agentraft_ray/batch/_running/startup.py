@@ -1,7 +1,5 @@
 """The checks and the lease with which a process starts to run a batch."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

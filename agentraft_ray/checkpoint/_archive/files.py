@@ -12,8 +12,6 @@ the deleting process. It also contains the format, because an erasure would miss
 another format.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -4,8 +4,6 @@ A restored or moved store cannot tell whether the original store still uses the 
 therefore takes over the files only on request.
 """
 
-from __future__ import annotations
-
 import contextlib
 from functools import partial
 

@@ -14,8 +14,6 @@ Every script starts with a command that frees memory, because a full server reje
 first write could allocate memory.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import Counter
 from collections.abc import Callable, Sequence

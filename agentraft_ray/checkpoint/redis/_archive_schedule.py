@@ -4,8 +4,6 @@ Runs accumulate until they fill a file, so most short programs check the backlog
 import pyarrow.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib

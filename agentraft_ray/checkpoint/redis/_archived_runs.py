@@ -1,7 +1,5 @@
 """Reading archived runs, and restoring them to the Redis server."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

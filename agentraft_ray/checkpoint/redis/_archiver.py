@@ -11,8 +11,6 @@ deletes files only in the location with which its process is configured. The cat
 serves only for reading, because a backup may be restored beside its original.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -8,8 +8,6 @@ callers wait, whereas redis-py's default pool raises an error.
 and `_connection_arguments`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import socket

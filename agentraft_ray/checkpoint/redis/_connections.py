@@ -1,7 +1,5 @@
 """Connection handling for a Redis store on one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

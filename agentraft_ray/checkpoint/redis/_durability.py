@@ -8,8 +8,6 @@ would lose writes, because it comes after the promotion. Requiring all configure
 stop the writes whenever one is lost.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """The removal of erased runs from archive files and from the files of an embedded server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

@@ -5,8 +5,6 @@ fields. Without the mark, a few fixed keys show whether the prefix has data, bec
 slow or forbidden. Only a writer sets the mark, so readers need no permission to write.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

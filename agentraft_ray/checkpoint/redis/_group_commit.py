@@ -7,8 +7,6 @@ batch with an unknown outcome is resent byte for byte until the outcome is known
 exhausted. Cancelling a caller never affects the batch that contains its write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """Reads the memory of a store's servers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from agentraft_ray.checkpoint._run_store import ServerMemory

@@ -5,8 +5,6 @@ switches to it in one script. Until then, the file is not used, and may be revok
 superseded file stays for the backups that refer to it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import socket

@@ -4,8 +4,6 @@ A running batch waits without a deadline, because giving up would lose the resul
 flight. Its start keeps the deadline, so that a wrong URL fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

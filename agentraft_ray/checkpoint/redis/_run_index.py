@@ -1,7 +1,5 @@
 """The sorted sets through which a store lists its runs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

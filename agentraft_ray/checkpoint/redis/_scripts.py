@@ -4,8 +4,6 @@ The scripts let only a run's current owner append to its log. This module also e
 arguments and decodes their replies.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ so a reader that finds a file missing repeats its lookup. A store that was resto
 erasure finds blank rows and runs in its pages, and reports them as erased.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Server calls for a Redis store, with separate connections for each event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -4,8 +4,6 @@ The store uses only core commands and Lua scripts. One object may be used from s
 concurrently, and each loop gets its own connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The part of the Redis store that can grant, renew and revoke the leases of owners."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The part of the Redis store that can read logs, inboxes and lists of runs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -1,7 +1,5 @@
 """The part of the Redis store that can delete, erase and archive runs."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import AsyncIterator, Collection, Container, Iterator, Sequence

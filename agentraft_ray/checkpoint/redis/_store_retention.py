@@ -1,7 +1,5 @@
 """The part of the Redis store that can read lifetimes and schedule sweeps."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

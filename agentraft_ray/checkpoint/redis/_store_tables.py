@@ -1,7 +1,5 @@
 """The part of the Redis store that can read and change tables."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The part of the Redis store that can admit runs, append records and queue commands."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 from collections.abc import Mapping, Sequence

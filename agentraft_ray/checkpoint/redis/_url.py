@@ -3,8 +3,6 @@
 Unknown options are rejected, because they could override the client's timeouts and retries.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The writes of an erasure. Its scope is stored first, and every later write is idempotent."""
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The result of `Client.erase`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """Notifier threads for programs, whose event loops and coordinators may end after every run."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

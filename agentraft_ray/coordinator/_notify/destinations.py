@@ -1,7 +1,5 @@
 """The settings of notifications, and the delivery of one message."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import json

@@ -1,7 +1,5 @@
 """The loop that sends each destination the changes since its last message."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

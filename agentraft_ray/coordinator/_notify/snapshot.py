@@ -3,8 +3,6 @@
 Messages use only counts, fixed words, and the names of batches and pipelines.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter

@@ -1,7 +1,5 @@
 """The audit of a batch: a uniform sample of its rows, with one label for each row."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import statistics

@@ -12,8 +12,6 @@ Learn-then-Test (Angelopoulos et al. 2021, arXiv:2110.01052), because each retry
 to pass by mistake.
 """
 
-from __future__ import annotations
-
 import bisect
 import math
 from collections.abc import Sequence

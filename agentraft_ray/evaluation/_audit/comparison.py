@@ -1,7 +1,5 @@
 """The labelling of a random draw of the rows on which two versions differ."""
 
-from __future__ import annotations
-
 import heapq
 import secrets
 import time

@@ -1,7 +1,5 @@
 """Draws a uniform sample of a batch's rows, and extends it."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

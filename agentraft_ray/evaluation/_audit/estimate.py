@@ -1,7 +1,5 @@
 """The error rate of a batch's results, in total, by field and by class."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

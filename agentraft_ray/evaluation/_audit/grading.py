@@ -1,7 +1,5 @@
 """Compares all outputs of a row with its one label or known answer."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum

@@ -4,8 +4,6 @@ Each voter runs alone on the real runtime, and every output is rejected, so that
 with their real hints. Policies can then be replayed without further calls.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Mapping, Sequence

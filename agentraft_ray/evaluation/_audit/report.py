@@ -1,7 +1,5 @@
 """The report of a certification, as text and as a plot."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads a row of a batch for an audit: its result, its item to label and its training cases."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The stored sample of a batch, which is encrypted, erased and deleted with it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Literal

@@ -1,7 +1,5 @@
 """Reads the outputs that a step's models returned in a run, before any human decided."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection
 from contextlib import suppress

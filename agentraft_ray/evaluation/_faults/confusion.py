@@ -1,7 +1,5 @@
 """Finds the values that a model may confuse with the right one, because it has seen them."""
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 from collections.abc import Iterator

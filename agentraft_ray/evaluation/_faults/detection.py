@@ -1,7 +1,5 @@
 """The "detect" mode of an evaluation, which verifies faulty outputs without running steps."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

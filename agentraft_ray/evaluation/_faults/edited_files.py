@@ -1,7 +1,5 @@
 """The injection of faults into the text that a step has written to a folder."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any

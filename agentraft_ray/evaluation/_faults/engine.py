@@ -5,8 +5,6 @@ never passes on old results. The default store is in memory, because a run that 
 must not answer for its id in production.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """Short excerpts of values, which a report shows to illustrate an injected fault."""
 
-from __future__ import annotations
-
 import json
 from bisect import bisect_left
 from typing import Any

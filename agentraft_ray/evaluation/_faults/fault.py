@@ -1,7 +1,5 @@
 """The interface between faults and the engine that injects them."""
 
-from __future__ import annotations
-
 import copy
 import enum
 import math

@@ -1,7 +1,5 @@
 """The interceptor that injects one fault and keeps effects and unconfirmed tools from running."""
 
-from __future__ import annotations
-
 import dataclasses
 import errno
 import inspect

@@ -5,8 +5,6 @@ in random order and returns the first replacement that the value's classes accep
 value still has a valid type.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import enum
 import itertools

@@ -1,7 +1,5 @@
 """The parts of a structured value, and copies of the value in which one part is replaced."""
 
-from __future__ import annotations
-
 import copy
 import enum
 import functools

@@ -4,8 +4,6 @@ This module deliberately shares no code with the verifiers. A fault that used th
 only change values that they can read.
 """
 
-from __future__ import annotations
-
 import calendar
 import datetime as dt
 import functools

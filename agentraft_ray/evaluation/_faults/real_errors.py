@@ -1,7 +1,5 @@
 """Replays a labelled wrong output through the checks of a pipeline."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any

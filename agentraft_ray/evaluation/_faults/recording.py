@@ -1,7 +1,5 @@
 """A copy of the logs of a run and its child runs, with the sites where faults can be injected."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 import time

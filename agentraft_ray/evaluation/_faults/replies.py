@@ -1,7 +1,5 @@
 """The part of a model's response that a fault changes, and the prompt that it answers."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import defaultdict

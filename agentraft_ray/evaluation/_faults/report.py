@@ -1,5 +1,6 @@
 """The report of an evaluation."""
 
+# `inspect.signature` would fail on the names that only type checkers import.
 from __future__ import annotations
 
 import os

@@ -4,8 +4,6 @@ Outputs of models are untrusted. The templates escape every text and attribute, 
 content security policy blocks all requests.
 """
 
-from __future__ import annotations
-
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.intervals import percent
 from agentraft_ray._util.terminal import one_line

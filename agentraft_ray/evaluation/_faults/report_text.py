@@ -1,7 +1,5 @@
 """The wording and tables of a report, and their rendering for a terminal."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Combines the results of an evaluation's rows, and describes what they leave untested."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import (
     Collection,

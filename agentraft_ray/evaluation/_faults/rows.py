@@ -1,7 +1,5 @@
 """The row of an evaluation's batch: one task's fault-free (clean) run, and its fault trials."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import itertools

@@ -4,8 +4,6 @@ A trial is not durable, because it is cheap to repeat. As a fork in the user's s
 record imitated effects there, and be mistaken for a real run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import logging

@@ -1,7 +1,5 @@
 """The calls of simulators, which a trial repeats in its own world."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """The stored runs and batches that an evaluation uses as its clean runs."""
 
-from __future__ import annotations
-
 from collections.abc import (
     AsyncIterator,
     Awaitable,

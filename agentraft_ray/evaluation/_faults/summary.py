@@ -1,7 +1,5 @@
 """The statistics of an evaluation, and the pairwise comparison of two evaluations."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

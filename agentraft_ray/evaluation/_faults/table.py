@@ -1,7 +1,5 @@
 """The trials of an evaluation as a table with one row each."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import reduce
 from pathlib import Path

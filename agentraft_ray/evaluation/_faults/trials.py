@@ -1,7 +1,5 @@
 """The records from which a report is computed. They round-trip through `msgspec.json`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal

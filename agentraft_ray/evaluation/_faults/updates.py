@@ -4,8 +4,6 @@ An update also has a route, and messages have ids and usage. A node's own mistak
 these: a wrong route follows from a wrong reply, which has its own faults.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The baseline for typed outputs: a table of error rates by class and by empty field."""
 
-from __future__ import annotations
-
 import hashlib
 import statistics
 from collections import Counter, defaultdict

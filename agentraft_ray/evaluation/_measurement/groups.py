@@ -1,7 +1,5 @@
 """Groups of labelled outputs that must not test each other, such as the copies of a row."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from agentraft_ray._util.identity import digest

@@ -1,7 +1,5 @@
 """Runs a verifier on labelled outputs, and compares it with a baseline without a model."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The report on how well a verifier's scores find wrong outputs."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -1,7 +1,5 @@
 """Turns outputs and their labels into the examples of a classifier."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 Each fold has a linear layer that was fitted without it, so no row is scored by weights that saw it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Reads labelled outputs, and divides them into groups for training and testing."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """The address that a training run writes to: first its checkpoints, and then the model."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shutil

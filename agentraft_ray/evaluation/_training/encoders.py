@@ -1,7 +1,5 @@
 """The steps that heads and classifiers share: a frozen encoder, and a linear layer on its mean."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple

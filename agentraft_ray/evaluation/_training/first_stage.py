@@ -5,8 +5,6 @@ limits the rows that differ from the large model, as in BARGAIN (Zeighami, Shank
 arXiv 2509.02896). Every probability comes from a layer that was fitted without its row.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

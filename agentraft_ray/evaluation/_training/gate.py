@@ -4,8 +4,6 @@ A model must beat both chance and the verifier without a model, because a baseli
 would let a random model pass.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

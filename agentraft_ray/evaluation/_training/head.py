@@ -4,8 +4,6 @@ The head is saved as a token classifier. The mean of its logits equals the head 
 vector, so vLLM serves it without custom code.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The input and result of a training method, and the steps that the methods share."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence

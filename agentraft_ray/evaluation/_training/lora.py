@@ -1,7 +1,5 @@
 """Trains a LoRA adapter with TRL, to answer `VLLMVerifier`'s prompt with the label's letter."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Samples the rows of a batch or file for training, in bounded memory."""
 
-from __future__ import annotations
-
 import heapq
 import random
 

@@ -1,7 +1,5 @@
 """Reads the files and batches of a training run, and chooses its method."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Collects the labels in a store: audits, known answers, reviews and the verdicts of checks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

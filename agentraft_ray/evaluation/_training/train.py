@@ -1,7 +1,5 @@
 """Trains a verifier, measures it, and saves it unless the measurement speaks against it."""
 
-from __future__ import annotations
-
 import dataclasses
 import importlib
 import json

@@ -1,7 +1,5 @@
 """Labelled outputs, the scores of verdicts, and the threshold of an error bound."""
 
-from __future__ import annotations
-
 from agentraft_ray._util.intervals import Proportion
 from agentraft_ray.verifier.calibration._cases import LabelledCase, read_cases
 

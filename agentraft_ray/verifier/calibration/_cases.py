@@ -1,7 +1,5 @@
 """Labelled cases, which are outputs known to be correct or wrong, and their JSONL files."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Runs a verifier on labelled cases."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

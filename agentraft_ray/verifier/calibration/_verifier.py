@@ -1,7 +1,5 @@
 """The verifier that applies the threshold of a vote's error bound."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The scores of `FaithfulnessVerifier`: a logistic regression on word overlap."""
 
-from __future__ import annotations
-
 import functools
 import heapq
 import itertools

@@ -1,5 +1,6 @@
 """A verifier that checks whether each sentence of an output is supported by its sources."""
 
+# `inspect.signature` would fail on the names that only type checkers import.
 from __future__ import annotations
 
 import os

@@ -6,8 +6,6 @@ if it is specific: the same kind of calculation must fail to explain almost all 
 values.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass

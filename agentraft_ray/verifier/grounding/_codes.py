@@ -1,7 +1,5 @@
 """Detects a field that holds only a part of a code, such as "604" for the postcode 604-8571."""
 
-from __future__ import annotations
-
 import re
 
 from agentraft_ray.verifier.grounding._mentions import exact, mentions

@@ -1,7 +1,5 @@
 """Parses calculations written in text, such as "(5,363 - 4,869) / 4,869 x 100 = 10.1%"."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from decimal import Decimal

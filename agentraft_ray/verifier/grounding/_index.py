@@ -1,7 +1,5 @@
 """Indexes the values and words of a source, with an LRU cache keyed by content digest."""
 
-from __future__ import annotations
-
 import re
 import threading
 import unicodedata

@@ -4,8 +4,6 @@ A value keeps every interpretation that its spelling allows. For example,
 ``1.190`` is 1190 or 1.19, and ``03/04/2025`` is a date in March or in April.
 """
 
-from __future__ import annotations
-
 import html
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Finds the names, identifiers and quotations of an output that are in no source."""
 
-from __future__ import annotations
-
 import builtins
 import re
 import threading

@@ -1,7 +1,5 @@
 """Looks up the values of an output in the indexes of its sources."""
 
-from __future__ import annotations
-
 import calendar
 import datetime as dt
 import re

@@ -4,8 +4,6 @@ Parsing gives each span of a source one reading, so that ``RM39.00`` is a code. 
 value are known, so its spellings can be found whatever surrounds them.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Checks that equal numbers in an output and a source also agree in unit and sign."""
 
-from __future__ import annotations
-
 import re
 from enum import IntEnum
 from itertools import takewhile

@@ -3,8 +3,6 @@
 It compares text, and cannot tell whether a statement is true.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import functools
 import re

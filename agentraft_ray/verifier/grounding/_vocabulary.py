@@ -3,8 +3,6 @@
 A size word is a multiplier such as "thousand" or "million". `make vocabulary` generates the tables.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from decimal import Decimal

@@ -3,8 +3,6 @@
 Rejections are parsed leniently. A pass is accepted only if nothing in the reply contradicts it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

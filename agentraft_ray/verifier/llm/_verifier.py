@@ -6,8 +6,6 @@ A verdict that does not pass stores its judge's prompt, because a monitor often 
 Storing the prompts of passes or of batch rows would double most logs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

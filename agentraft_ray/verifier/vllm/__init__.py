@@ -3,8 +3,6 @@
 AgentRaft starts the server as a child process and never imports vLLM.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from agentraft_ray._serving.settings import EngineOptions, Scaling

@@ -1,7 +1,5 @@
 """A self-hosted model as a judge: its prompt format, and the meaning of its scores."""
 
-from __future__ import annotations
-
 import math
 import os
 from dataclasses import dataclass

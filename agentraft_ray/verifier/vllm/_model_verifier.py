@@ -1,7 +1,5 @@
 """The verdicts of a self-hosted model, whichever engine runs it."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The input texts of the models that vLLM serves."""
 
-from __future__ import annotations
-
 import json
 import re
 import string

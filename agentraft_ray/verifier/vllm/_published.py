@@ -3,8 +3,6 @@
 Each model was trained on its prompt, so the prompts must not be changed.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping

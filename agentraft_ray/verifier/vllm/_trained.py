@@ -1,7 +1,5 @@
 """`TrainedVerifier`: a trained head or classifier that runs without vLLM."""
 
-from __future__ import annotations
-
 import os
 
 from agentraft_ray._serving.encoders.in_process import InProcessModel

@@ -1,7 +1,5 @@
 """A verifier that runs an error classifier or an instruct model on vLLM."""
 
-from __future__ import annotations
-
 import os
 from typing import Literal, Unpack
 

@@ -1,7 +1,5 @@
 """The memory of a default cluster under a steady mixed load."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import statistics

@@ -1,7 +1,5 @@
 """The soak workload: recorded calls, a thread, a rejection, a typed output and a child run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from agentraft_ray import Pipeline, StepContext, Task

@@ -1,7 +1,5 @@
 """CPU time per injected fault, compared with a full run."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

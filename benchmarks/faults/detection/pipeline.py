@@ -1,7 +1,5 @@
 """A pipeline of ten steps, each with one call of a model that answers instantly."""
 
-from __future__ import annotations
-
 from agentraft_ray import Pipeline, Step, StepContext, Task
 
 __all__ = ["STEPS", "pipeline", "task_of"]

@@ -1,7 +1,5 @@
 """The audit of a Towers of Hanoi run, which checks every move in its log."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Solve Towers of Hanoi in one run, then audit its log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The run has up to a million dependent steps and executes on a local cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

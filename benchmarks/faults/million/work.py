@@ -10,8 +10,6 @@ Errors are derived from a hash of the attempt, so an attempt behaves the same wh
 often it runs. A sample costs one token and a verdict costs one dollar, so the log counts both.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from functools import cache

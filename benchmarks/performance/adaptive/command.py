@@ -1,7 +1,5 @@
 """The throughput of default batches, with slow calls and against a server of limited capacity."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """A subprocess that runs one batch with default settings."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """A row of one call, for AgentRaft and for plain Ray Data. Workers import this module."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The CPU and the writes of adoption, and the time until a killed replica's run continues."""
 
-from __future__ import annotations
-
 import click
 
 from benchmarks.harness import options

@@ -1,7 +1,5 @@
 """A subprocess that acts as a restarted replica of a service, on the embedded store."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import multiprocessing

@@ -1,7 +1,5 @@
 """The peak memory, throughput and repeated calls of batch jobs."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """A large batch on two local Ray nodes, which loses a node and its driver, and is then reviewed."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -3,8 +3,6 @@
 Run as a program, this module is the probe of one version of the library.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import tempfile

@@ -1,7 +1,5 @@
 """Measurements of batch jobs. Each launches its own cluster with default settings."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """The workloads of the batch benchmarks. Workers import this module."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The model bill of four verified jobs, on a scripted server or at the providers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter

@@ -1,7 +1,5 @@
 """Four verified jobs, and the scripted model that answers them. A token is four characters."""
 
-from __future__ import annotations
-
 import io
 import random
 import re

@@ -1,7 +1,5 @@
 """The ways to run a job. Each one finds its servers and keys in the environment."""
 
-from __future__ import annotations
-
 import base64
 import tempfile
 from typing import Any

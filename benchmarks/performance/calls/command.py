@@ -1,7 +1,5 @@
 """The CPU time of agents and documents on a cluster, by kind of process."""
 
-from __future__ import annotations
-
 from statistics import median
 
 import click

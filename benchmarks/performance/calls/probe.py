@@ -1,7 +1,5 @@
 """A subprocess that runs loads on a cluster of two workers and measures its CPU time."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

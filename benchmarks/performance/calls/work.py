@@ -1,7 +1,5 @@
 """An agent of one step, whose ten recorded calls each take 0.2 to 1 s and return 1 KB."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -5,8 +5,6 @@ separate `Client`, so they reach the owner of the runs only through the store. A
 effect when the end of its run is in the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import tempfile

@@ -4,8 +4,6 @@ Each run has one step that blocks at a shared gate. The blocked steps are counte
 opens.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 import time

@@ -4,8 +4,6 @@ Each process writes its number of waiting steps to a shared directory. Creating 
 the gate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """The CPU time and peak memory of a batch in which two voters read photos or PDFs."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import tempfile

@@ -1,7 +1,5 @@
 """Reads a folder with two voters, with the library of any checkout."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

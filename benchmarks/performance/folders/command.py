@@ -1,7 +1,5 @@
 """The time and storage of a step that edits a folder, compared with `git worktree add`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """The memory use, listing cost and crash safety of the archive."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 

@@ -1,7 +1,5 @@
 """A campaign that kills archivers and the server while archived runs are being retried."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

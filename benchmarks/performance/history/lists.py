@@ -3,8 +3,6 @@
 It also runs on versions without an archive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """The runs that fill the store: chains of ten steps."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable

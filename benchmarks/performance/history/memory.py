@@ -1,7 +1,5 @@
 """A measurement that executes more runs than fit in memory, relying on the default archive."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """The CPU time of an idle default cluster, by kind of process."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from benchmarks.harness import options

@@ -1,7 +1,5 @@
 """A subprocess that launches a default cluster and measures its CPU time while idle."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tempfile

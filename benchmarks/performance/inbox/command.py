@@ -1,7 +1,5 @@
 """The time to read the first page of the review inbox, by the number of waiting items."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import statistics

@@ -1,7 +1,5 @@
 """The CPU time and memory of each feature through each interface, at two sizes."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -3,8 +3,6 @@
 A driver lacks the method of an operation that its interface does not offer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The measured operations, each with its usual size and its unmeasured preparation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """The graph with a checked node. Other commands must not pay for the import of LangGraph."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 from langgraph.graph import END, START, StateGraph

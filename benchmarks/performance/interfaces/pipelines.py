@@ -1,7 +1,5 @@
 """The pipelines that the benchmark runs. Most read their size from the task's inputs."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The peak memory of a driver whose rows all wait for a scripted provider's jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import tempfile

@@ -1,7 +1,5 @@
 """CPU overhead and log size for short and long agents."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import gc

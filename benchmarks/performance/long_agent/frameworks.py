@@ -5,8 +5,6 @@ Each agent calls its model through the OpenAI SDK, whose transport answers in th
 
 # ruff: noqa: PLC0415 - each framework takes seconds to import, and only the selected ones need to be installed
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Awaitable, Callable

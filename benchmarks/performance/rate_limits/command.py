@@ -1,7 +1,5 @@
 """The requests that a server counts in each sliding minute."""
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 import random

@@ -1,7 +1,5 @@
 """A pipeline that makes one request through the OpenAI client, with its default retries."""
 
-from __future__ import annotations
-
 import functools
 
 import openai

@@ -1,7 +1,5 @@
 """The CPU time and memory of one typed prompt per row, in AgentRaft and its peers."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from pathlib import Path

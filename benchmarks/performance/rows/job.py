@@ -1,7 +1,5 @@
 """The job that every system runs, and the model server that answers it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """The job as a durable batch."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

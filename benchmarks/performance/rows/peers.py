@@ -3,8 +3,6 @@
 Each system imports its packages when it starts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

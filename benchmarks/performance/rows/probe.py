@@ -1,7 +1,5 @@
 """A subprocess that runs the job in one system, from Parquet to Parquet, and measures its cost."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pkgutil

@@ -1,7 +1,5 @@
 """The slots of a scripted vLLM server that a batch with default settings keeps busy."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -3,8 +3,6 @@
 It appends the start time of each request to the file ``starts`` in the folder.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import socket

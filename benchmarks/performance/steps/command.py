@@ -1,7 +1,5 @@
 """The CPU time of a step, by load and system."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import sys

@@ -1,7 +1,5 @@
 """AgentRaft with the default verifier. This module also runs with older versions of the library."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager

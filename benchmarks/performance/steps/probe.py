@@ -3,8 +3,6 @@
 Usage: `python -m benchmarks.performance.steps.probe SYSTEM DIRECTORY`
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import secrets

@@ -1,7 +1,5 @@
 """The systems that can be measured, and the servers that they need on loopback."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

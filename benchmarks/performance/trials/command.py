@@ -1,7 +1,5 @@
 """The CPU time, model calls and storage of a fault trial."""
 
-from __future__ import annotations
-
 import statistics
 
 import click

@@ -1,7 +1,5 @@
 """A large evaluation on local Ray and a durable store, which loses a worker and its driver."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

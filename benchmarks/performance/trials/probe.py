@@ -1,7 +1,5 @@
 """Measures one evaluation with the library of any checkout."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import tempfile

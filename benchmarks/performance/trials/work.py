@@ -1,7 +1,5 @@
 """The evaluated pipeline: a chain of steps whose model copies a text."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The memory of waiting runs and the latency of approvals, by host."""
 
-from __future__ import annotations
-
 import click
 
 from benchmarks.harness import options

@@ -1,7 +1,5 @@
 """A subprocess that holds waiting runs on the embedded store, which is a separate process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Converts conversations in OpenAI's chat format to traces."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace

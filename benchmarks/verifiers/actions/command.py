@@ -1,7 +1,5 @@
 """Replay recorded runs of real agents through verifiers and a guard."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import statistics

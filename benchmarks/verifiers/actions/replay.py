@@ -1,7 +1,5 @@
 """Replay a recorded run as a step of a real pipeline, with a scripted model and tools."""
 
-from __future__ import annotations
-
 import random
 import re
 import time

@@ -76,3 +76,12 @@ def test_public_functions_and_constants_are_documented() -> None:
         if name.islower() or name.isupper()
     }
     assert names - mentioned - FIRST_SDK == set()
+
+
+def test_signatures_of_the_public_api_can_be_inspected() -> None:
+    """`help` and `create_autospec` evaluate the annotations."""
+    for value in public_values():
+        members = inspect.getmembers(value) if inspect.isclass(value) else []
+        for name, member in (("", value), *members):
+            if inspect.isfunction(member) and (name == "__init__" or not name.startswith("_")):
+                assert inspect.signature(member) is not None

@@ -1,7 +1,5 @@
 """The account of a run's or a batch's budget, and its rules for starting attempts and calls."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 

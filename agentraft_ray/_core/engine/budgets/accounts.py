@@ -4,8 +4,6 @@ A run is charged to the account of its outermost ancestor, and then to the paren
 which belongs to the ancestor's batch. Either account exists only if it has limits.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """The charges and requests that one owner sends to one account."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

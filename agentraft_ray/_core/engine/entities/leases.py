@@ -1,7 +1,5 @@
 """The operations on entity leases, which a run's owner performs for the run's steps."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import weakref

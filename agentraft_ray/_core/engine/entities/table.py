@@ -1,7 +1,5 @@
 """The stored state of one entity."""
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Admission of submitted runs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

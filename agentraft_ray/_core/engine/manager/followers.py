@@ -1,7 +1,5 @@
 """Notification of the callers that follow runs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

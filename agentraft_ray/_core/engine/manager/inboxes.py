@@ -1,7 +1,5 @@
 """Delivery of approvals, answers and cancellations to active runs."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from functools import partial

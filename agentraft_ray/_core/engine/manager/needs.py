@@ -1,7 +1,5 @@
 """The classification of waiting runs by what lets them continue."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum, auto
 

@@ -5,8 +5,6 @@ every restart. No scan takes a suspended run, whose caller may have timed out an
 way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Detection of active runs that another owner has claimed, or whose logs have lost records."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from agentraft_ray._core.compiler.compiled_pipeline import HostedPipeline

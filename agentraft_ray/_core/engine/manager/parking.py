@@ -1,7 +1,5 @@
 """Parking of runs that the store assigns to an owner that will not execute them."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from agentraft_ray._core.compiler.compiled_pipeline import HostedPipeline

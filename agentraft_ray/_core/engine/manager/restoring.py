@@ -1,7 +1,5 @@
 """Restoration of existing runs: waiting for their owners, claiming them and reading their logs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

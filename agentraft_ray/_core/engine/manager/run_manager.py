@@ -1,7 +1,5 @@
 """`RunManager`, which connects the parts of this package to a scheduler."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """The bookkeeping of a run manager: its runs, its capacity and its recent runs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """The handover of new and restored runs to the scheduler."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The background tasks of a run manager."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

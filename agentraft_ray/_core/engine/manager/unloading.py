@@ -5,8 +5,6 @@ deadline and the end of the log. It remains the owner, so commands still arrive.
 ordinary recovery, with a new claim, so there is no second way to restore a run.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterable
 

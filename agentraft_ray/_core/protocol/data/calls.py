@@ -1,7 +1,5 @@
 """The values that describe a step's calls, effects, questions and child runs in the log."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from agentraft_ray._core.protocol.data.values import (

@@ -4,8 +4,6 @@
 which the log keeps in records of their own.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 __all__ = [

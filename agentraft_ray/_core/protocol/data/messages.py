@@ -4,8 +4,6 @@ Each reply identifies its request by owner token and number. A duplicate reply, 
 earlier owner or a finished attempt, therefore matches no open request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 

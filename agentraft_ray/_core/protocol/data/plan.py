@@ -4,8 +4,6 @@ The plan is stored in `RunAdmitted`, so a log can be replayed, audited and resum
 that produced it. The plan's digest is the pipeline's fingerprint. A repeated block is stored once.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -10,8 +10,6 @@ The integer field `lineage` of a record is the number of rollbacks that have rem
 other code calls `rollback_count`. Everywhere else, a lineage is a run with its forks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The values inside log records: payloads, certificates, decisions and tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from enum import IntEnum
 from typing import Literal

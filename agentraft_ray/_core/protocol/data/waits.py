@@ -1,7 +1,5 @@
 """The reasons for which a run waits, as its log stores them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Literal
 

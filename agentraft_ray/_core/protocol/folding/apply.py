@@ -1,7 +1,5 @@
 """The entry points of the fold, and the function that applies each type of record."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The records that end an attempt: a proposal, a commit, a rejection or a failure."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from agentraft_ray._core.protocol.data.messages import Finding, RejectedDraft

@@ -1,7 +1,5 @@
 """The records of a step's calls, effects and questions."""
 
-from __future__ import annotations
-
 from agentraft_ray._core.protocol.data.calls import EFFECT_END_STAGES, ORPHANED, GuardCheck
 from agentraft_ray._core.protocol.data.records import CallRecorded, CallsForgotten
 from agentraft_ray._core.protocol.folding.checks import continue_with_checks

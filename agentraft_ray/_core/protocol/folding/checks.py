@@ -1,7 +1,5 @@
 """The records that apply new checks to stored outputs."""
 
-from __future__ import annotations
-
 from agentraft_ray._core.protocol.data.messages import Finding
 from agentraft_ray._core.protocol.data.records import CheckRequested, CommitBlamed, OutputProposed
 from agentraft_ray._core.protocol.folding.progress import edit_journal, edit_progress, note_progress

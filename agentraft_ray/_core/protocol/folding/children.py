@@ -1,7 +1,5 @@
 """The rules that make a step's child runs run again."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Set
 
 from agentraft_ray._core.protocol.data.messages import Finding

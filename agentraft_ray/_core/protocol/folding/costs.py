@@ -1,7 +1,5 @@
 """The records that reserve budget and charge costs."""
 
-from __future__ import annotations
-
 from agentraft_ray._core.protocol.data.records import (
     AttemptStarted,
     CallsEstimated,

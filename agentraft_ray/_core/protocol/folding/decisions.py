@@ -1,7 +1,5 @@
 """The records of humans' commands and decisions."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 from msgspec.structs import replace

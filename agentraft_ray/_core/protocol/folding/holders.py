@@ -1,7 +1,5 @@
 """The step that holds each effect, and the steps that have received its result."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from agentraft_ray._core.protocol.data.records import CallRecorded

@@ -1,7 +1,5 @@
 """The records that admit, claim, park, finish and reopen a run."""
 
-from __future__ import annotations
-
 from array import array
 
 from msgspec.structs import replace

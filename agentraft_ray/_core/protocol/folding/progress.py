@@ -1,7 +1,5 @@
 """The changes to a run's clock and to a step's progress that many records share."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 from agentraft_ray._core.protocol.state.journal import Journal

@@ -1,7 +1,5 @@
 """The record that removes the commits of a blamed step and of its dependents."""
 
-from __future__ import annotations
-
 from agentraft_ray._core.protocol.data.messages import Finding
 from agentraft_ray._core.protocol.data.records import RolledBack
 from agentraft_ray._core.protocol.data.values import HUMAN, Rerun

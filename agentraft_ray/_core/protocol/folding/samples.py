@@ -1,7 +1,5 @@
 """The records of a vote's samples."""
 
-from __future__ import annotations
-
 from agentraft_ray._core.protocol.data.records import FieldsCounted, SampleKept, SampleRecorded
 from agentraft_ray._core.protocol.data.values import CandidateFinding, Certificate
 from agentraft_ray._core.protocol.folding.costs import charge_part

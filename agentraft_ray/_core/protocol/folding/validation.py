@@ -1,7 +1,5 @@
 """The checks that reject an invalid record, such as a commit without a matching verdict."""
 
-from __future__ import annotations
-
 from agentraft_ray._core.protocol.data.plan import StepSpec
 from agentraft_ray._core.protocol.data.values import Certificate, Payload
 from agentraft_ray._core.protocol.state.reviews import is_overruled

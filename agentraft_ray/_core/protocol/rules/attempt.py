@@ -3,8 +3,6 @@
 This state is lost in a crash. The next owner restarts the attempt from the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum
 

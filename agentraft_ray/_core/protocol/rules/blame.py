@@ -9,8 +9,6 @@ evidence against its inputs. A repeated output that a check has blamed is commit
 because only the accuser can tell whether the repair has worked.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Budget rules: reservations, limits for verdicts, and failing a run that is over budget."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

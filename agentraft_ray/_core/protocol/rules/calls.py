@@ -4,8 +4,6 @@ The rules record calls, make sure that each side effect runs once, and wait for 
 child runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

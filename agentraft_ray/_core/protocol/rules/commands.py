@@ -1,7 +1,5 @@
 """The rules for commands from outside the run: decisions, wake and cancel."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Rules for running a ready step: breaker permits, dispatch to workers, votes and failures."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from agentraft_ray._core.protocol.data.messages import (

@@ -8,8 +8,6 @@ Budgets, outages, the inbox and recovery thus work as for any verdict. A certifi
 and scores of its checks, so only the missing checks run.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

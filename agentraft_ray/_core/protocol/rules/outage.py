@@ -7,8 +7,6 @@ it. An invalid key or an unknown model opens no breaker, because other runs may 
 models.
 """
 
-from __future__ import annotations
-
 from agentraft_ray._core.protocol.data.messages import OpenBreaker, StepRaised
 from agentraft_ray._core.protocol.data.waits import Wait
 from agentraft_ray._core.protocol.rules.attempt import Attempt, Phase

@@ -5,8 +5,6 @@ The rules of the protocol (`dispatch`, `verification`, `commands` and others) ar
 `command` to queue an action that follows the append.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from typing import Any, Protocol

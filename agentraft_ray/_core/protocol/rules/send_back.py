@@ -7,8 +7,6 @@ No limit applies, because each request costs a human's action. The rejection is 
 and withdrawn if the rollback is declined, so that a fork in between does not keep the wrong output.
 """
 
-from __future__ import annotations
-
 from agentraft_ray._core.protocol.data.messages import SendBack
 from agentraft_ray._core.protocol.state.run_state import RunState
 from agentraft_ray._core.protocol.state.waits import find_wait

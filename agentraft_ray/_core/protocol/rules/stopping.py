@@ -7,8 +7,6 @@ The stop follows from the log, so a new owner stops the same steps. It does not 
 because a thread cannot be stopped, and a model call does no harm once its effects are rejected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from agentraft_ray._core.protocol.data.messages import StopChildren

@@ -1,7 +1,5 @@
 """Rules for verifying and committing an output: verdicts, faults and approvals."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

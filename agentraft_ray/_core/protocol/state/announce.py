@@ -4,8 +4,6 @@ The events depend only on the record and the state after it, so an event stream 
 any log position without gaps.
 """
 
-from __future__ import annotations
-
 from agentraft_ray._core.protocol.data.calls import GuardCheck
 from agentraft_ray._core.protocol.data.messages import Announce, CallSummary
 from agentraft_ray._core.protocol.data.records import (

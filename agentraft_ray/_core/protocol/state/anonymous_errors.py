@@ -3,8 +3,6 @@
 Services forward that text to their users. The log keeps the whole text for reviewers and operators.
 """
 
-from __future__ import annotations
-
 import re
 
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 No rule of the protocol reads these values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

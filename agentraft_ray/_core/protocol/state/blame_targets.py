@@ -1,7 +1,5 @@
 """The step or child run that a verdict's `blame` names."""
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """What a run's state says about outputs that were blamed, or may be blamed."""
 
-from __future__ import annotations
-
 from agentraft_ray._core.protocol.data.messages import Finding
 from agentraft_ray._core.protocol.data.values import BLAME
 from agentraft_ray._core.protocol.state.effect_sources import led_to_undone_effect

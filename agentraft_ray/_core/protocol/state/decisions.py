@@ -10,8 +10,6 @@ saw. The outputs must be identical, because a vote's key ignores fields that the
 relied on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Set
 from typing import Literal
 

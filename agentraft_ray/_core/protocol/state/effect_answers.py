@@ -9,8 +9,6 @@ decisions, which already reach retries, forks and children. If a question lists 
 twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Sequence
 
 from msgspec.structs import replace

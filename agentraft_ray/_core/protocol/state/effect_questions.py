@@ -4,8 +4,6 @@ The first line of a question stands alone. The other lines describe the listed c
 answers, for readers who see only text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from agentraft_ray._core.protocol.data.calls import ListedCall, ListedEffect, Question, WaitCause

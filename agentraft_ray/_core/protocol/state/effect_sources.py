@@ -1,7 +1,5 @@
 """The outputs that have led to a run's effects, which matter once a human undoes an effect."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import islice
 

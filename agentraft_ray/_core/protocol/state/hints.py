@@ -3,8 +3,6 @@
 The hint is derived from the run's state for each execution, so no rejection can overwrite a note.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The history of a step's failed attempts."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The baseline is a run that accepts the first reply of each step, which in a vote
 voter's, unless it abstains. No rule of the protocol reads these values.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgspec

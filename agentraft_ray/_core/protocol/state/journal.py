@@ -6,8 +6,6 @@ also has the rules for discarding outcomes. `agentraft_ray._core.worker.journal`
 replays the calls.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple

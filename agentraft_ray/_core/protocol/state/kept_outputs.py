@@ -1,7 +1,5 @@
 """The stored outputs that a fork keeps and verifies, because only their verifiers have changed."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from graphlib import TopologicalSorter

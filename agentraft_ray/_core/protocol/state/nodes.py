@@ -5,8 +5,6 @@ such a node is a child run that cannot act. A visit is named "a#2" if it is the 
 "a#1[0]" if it is one of several parallel tasks, and "sub#1/a#1" inside the node "sub".
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Literal, NamedTuple

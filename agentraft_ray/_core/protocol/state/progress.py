@@ -1,7 +1,5 @@
 """The state of a step that lasts until the step is committed or rolled back."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agentraft_ray._core.protocol.data.calls import Question

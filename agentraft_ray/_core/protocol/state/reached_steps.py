@@ -1,7 +1,5 @@
 """The steps that a run has reached, which a new release must leave unchanged."""
 
-from __future__ import annotations
-
 from agentraft_ray._core.protocol.data.plan import Plan
 from agentraft_ray._core.protocol.state.run_state import RunState
 

@@ -7,8 +7,6 @@ undone. Batch rows and plans with an error bound need the same fingerprint, beca
 own versions, and a bound holds only for what was measured.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import msgspec

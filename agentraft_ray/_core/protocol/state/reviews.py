@@ -1,7 +1,5 @@
 """The decisions that a human's command makes in a given state, and the earlier ones that hold."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from agentraft_ray._core.protocol.data.command_types import Answer, Deny, Edit, ReviewCommand

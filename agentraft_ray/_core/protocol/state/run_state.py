@@ -9,8 +9,6 @@ The state takes 41 bytes per step (status, position and output digest), and more
 did not commit on their first attempt.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections import Counter

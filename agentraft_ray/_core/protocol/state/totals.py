@@ -1,7 +1,5 @@
 """A run's total attempts and cost, stored with its result so that batches need not read its log."""
 
-from __future__ import annotations
-
 import msgspec
 
 from agentraft_ray._core.protocol.data.values import Answers, HumanDecision

@@ -5,8 +5,6 @@ does not contain: effects from before a rollback, and effects whose result the s
 `agentraft_ray._core.log.traces` reads the selected records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Reversible
 from typing import NamedTuple, Protocol
 

@@ -9,8 +9,6 @@ billed. A voter without a usable sample is not retried, because a bound is measu
 for each voter and stage.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The culprit of a wait is the name of a check, a voter or an exception. It quotes
 appear in logs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Literal, NamedTuple

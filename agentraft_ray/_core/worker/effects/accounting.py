@@ -3,8 +3,6 @@
 A step uses `Accounting` before each new effect or child run, and before it returns.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from functools import partial

@@ -1,7 +1,5 @@
 """The approval of one call of an effect by a human."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from agentraft_ray._core.protocol.data.calls import GuardCheck, GuardVerdict

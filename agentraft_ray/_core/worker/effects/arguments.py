@@ -1,7 +1,5 @@
 """The arguments of a declared effect, as its rules, its identity and its function receive them."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime as dt
 import inspect

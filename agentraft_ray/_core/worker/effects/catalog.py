@@ -1,7 +1,5 @@
 """The descriptions of a step's earlier effects, and the answers of humans about them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """A step's call of a child run."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

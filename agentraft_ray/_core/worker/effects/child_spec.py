@@ -1,7 +1,5 @@
 """The identity and version of a child run, and the rule for running it again."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple

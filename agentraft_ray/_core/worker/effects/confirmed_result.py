@@ -1,7 +1,5 @@
 """The result of an effect that has happened, but whose response was lost."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, TypeVar
 

@@ -1,7 +1,5 @@
 """A step's side of entity leases. See `agentraft_ray._core.engine.entities` for the protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

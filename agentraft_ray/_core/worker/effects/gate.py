@@ -1,7 +1,5 @@
 """The queue that runs a step's guarded effects one at a time and limits blocked calls."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from itertools import count

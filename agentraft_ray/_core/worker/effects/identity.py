@@ -8,8 +8,6 @@ outcome, so two parallel steps cannot both receive one receipt. An effect withou
 the first step that requests it, so an equal call may move to another step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import count

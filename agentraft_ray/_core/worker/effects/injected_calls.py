@@ -1,7 +1,5 @@
 """The calls with which an evaluation omits or adds an effect."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

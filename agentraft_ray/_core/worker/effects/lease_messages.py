@@ -1,7 +1,5 @@
 """The messages about entity leases between a step and its run's owner."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -4,8 +4,6 @@ A visit is known by its name alone. Its recorded result is replayed like that of
 the journal has no result, the earlier child run counts only if it had the same inputs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Callable, Sequence

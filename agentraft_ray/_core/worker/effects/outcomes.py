@@ -1,7 +1,5 @@
 """The evidence that a failed effect has not happened. Without any, its outcome is unknown."""
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 from agentraft_ray._core.worker.journal.failures import explicit_causes

@@ -1,7 +1,5 @@
 """The rules of a guard, as one call of an effect runs them."""
 
-from __future__ import annotations
-
 import logging
 import time
 from functools import partial

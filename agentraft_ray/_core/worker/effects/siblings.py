@@ -1,7 +1,5 @@
 """The children of one execution of a step, and the earlier children that they replace."""
 
-from __future__ import annotations
-
 import asyncio
 
 from agentraft_ray._core.protocol.data.calls import ORPHANED, ChildInfo, Predecessor

@@ -1,7 +1,5 @@
 """The question whether an effect without a recorded result has happened."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The truth value of a human's answer."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The questions that a call asks a human, while its step waits or is suspended."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ The journal runs on the event loop of the process that hosts the step. A *bridge
 work to that loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import inspect

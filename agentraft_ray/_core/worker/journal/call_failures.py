@@ -1,7 +1,5 @@
 """The failures of a step's calls, and the calls that a retry must therefore repeat."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from agentraft_ray._core.protocol.state.journal import WHOLE_STEP

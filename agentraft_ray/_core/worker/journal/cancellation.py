@@ -1,7 +1,5 @@
 """Deferred cancellation, so that step code is cancelled at the same point in every execution."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Delivery of new and replayed outcomes to step code, one at a time and in log order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The storage of the documents whose parts a step passes to its calls and child runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

@@ -3,8 +3,6 @@
 Such a run is known by its id, so no process that starts or recovers it can perform an effect.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 from collections.abc import Awaitable, Callable, Mapping

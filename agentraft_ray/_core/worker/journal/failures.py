@@ -1,7 +1,5 @@
 """Classification and recording of exceptions, so that a replay raises the same type and text."""
 
-from __future__ import annotations
-
 import operator
 import sys
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The files that a step's calls change. They are recorded and replayed with each outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import zlib

@@ -1,7 +1,5 @@
 """The interfaces through which an execution reaches its running step and its run's owner."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from typing import NamedTuple, Protocol
 

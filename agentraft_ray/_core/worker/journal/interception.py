@@ -5,8 +5,6 @@ interceptor can keep effects from running and can inject faults. Recording, repl
 retries are unchanged. Ordinary runs have no interceptor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Literal, NamedTuple, NoReturn, Protocol
 

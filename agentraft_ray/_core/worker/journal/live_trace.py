@@ -1,7 +1,5 @@
 """The trace of a running step, which is kept in memory and decoded on access."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence

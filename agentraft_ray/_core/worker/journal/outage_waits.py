@@ -1,7 +1,5 @@
 """The backoff of a call whose service is unavailable."""
 
-from __future__ import annotations
-
 import logging
 import random
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Questions to humans: their validation, and the conversion of answers to the requested type."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Sequence

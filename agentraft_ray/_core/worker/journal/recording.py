@@ -1,7 +1,5 @@
 """Encoding of a call's arguments and result for the trace, in a framework-neutral form."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

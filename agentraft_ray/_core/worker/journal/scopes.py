@@ -1,7 +1,5 @@
 """Scopes, which give each call of a step the same path in every execution and replay."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The requests with which a running step reports costs, and reserves its run's budget."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

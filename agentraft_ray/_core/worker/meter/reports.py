@@ -1,7 +1,5 @@
 """Recognition of the `ctx.spend` calls that report usage which the meter has already charged."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

@@ -1,7 +1,5 @@
 """The permits and charges of the SDK calls in one execution of a step."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading

@@ -3,8 +3,6 @@
 The user's interpreter runs this file at its start, so it needs only the standard library.
 """
 
-from __future__ import annotations
-
 import importlib.machinery
 import importlib.util
 import os

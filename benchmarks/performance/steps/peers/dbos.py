@@ -1,7 +1,5 @@
 """DBOS: a workflow of steps on Postgres."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from importlib.metadata import version

@@ -1,7 +1,5 @@
 """LangGraph: a chain of nodes with the Postgres checkpointer."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from importlib.metadata import version

@@ -1,7 +1,5 @@
 """Restate: a workflow of `ctx.run` steps, served by Granian and invoked over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Temporal: a workflow of activities or local activities, on the development server."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
