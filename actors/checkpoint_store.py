@@ -31,8 +31,6 @@ from agentraft_ray.checkpoint.redis._url import redact
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreUnavailable
 from agentraft_ray.limits import Limits
 
-__all__ = ["CheckpointStoreActor", "ClusterStore", "StoreSpec", "open_store"]
-
 
 class CheckpointStoreActor(ControlledActor):
     """The actor that keeps the leases of a cluster and archives its finished runs.

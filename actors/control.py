@@ -28,9 +28,6 @@ from agentraft_ray.actors.rpc.sessions import ServerSessions
 from agentraft_ray.telemetry._logs import JsonFormatter
 from agentraft_ray.telemetry._metrics import ACTOR_METRICS, Meter, Metric, collect, collecting
 
-__all__ = ["ControlledActor", "Observer", "RayMeter", "Statistics", "TelemetrySettings"]
-
-
 _log = logging.getLogger("agentraft_ray")
 
 _PROVIDERS = {

@@ -75,8 +75,6 @@ from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline._step import ray_options_of
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["WAITING", "CoordinatorActor", "CoordinatorSettings"]
-
 WAITING = "waiting:"
 """The prefix of the statistics that count the requests waiting for each worker group."""
 

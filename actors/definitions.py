@@ -48,14 +48,6 @@ from agentraft_ray.pipeline._pipeline import as_declared, as_pipeline
 from agentraft_ray.verifier._base import Verifier
 from agentraft_ray.verifier.composite import as_verifier
 
-__all__ = [
-    "PickledDefinition",
-    "build_definition",
-    "load_compiled",
-    "pickle_with_code",
-    "sources_of",
-]
-
 _IDENTITIES: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 _STRUCTS: WeakValueDictionary[str, Any] = WeakValueDictionary()
 """Struct classes keyed by an id that is the same in every process."""

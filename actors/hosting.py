@@ -64,9 +64,6 @@ from agentraft_ray.telemetry import _semantics as semantics
 from agentraft_ray.telemetry._metrics import PipelineCounter, counter_of
 from agentraft_ray.telemetry._tracing import tracing
 
-__all__ = ["LoadDefinition", "LoggedOutputs", "LoggedRuns", "OpenStore", "Request", "RequestActor"]
-
-
 LoadDefinition = Callable[[bytes], CompiledPipeline]
 OpenStore = Callable[[bytes], RunStore]
 

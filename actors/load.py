@@ -4,8 +4,6 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping
 
-__all__ = ["SATURATED", "LagMeter", "load_between"]
-
 SATURATED = 0.7
 """The load above which an actor has no time for more work."""
 

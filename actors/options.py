@@ -19,8 +19,6 @@ from agentraft_ray.actors.controller.client import call_blocking
 from agentraft_ray.actors.rpc.names import NAMESPACE
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["check", "create", "environment_at", "join_shares", "split"]
-
 
 def facade(path: str, *, has_own_loop: bool) -> type[Any]:
     """Build the class given to Ray, which forwards public async calls to the class at `path`.

@@ -29,8 +29,6 @@ from agentraft_ray.errors import (
     StoreUnavailable,
 )
 
-__all__ = ["LoadedPipeline", "LoadedPipelines", "forget_oldest", "load_at_workers"]
-
 
 class LoadedPipeline(HostedPipeline):
     """A pipeline loaded in this process, with the worker group of each step."""

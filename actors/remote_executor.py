@@ -19,9 +19,6 @@ from agentraft_ray.actors.pipelines import LoadedPipeline
 from agentraft_ray.actors.rpc.messages import Answered, Caching, Reply, StepRequest, VerdictRequest
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 
-__all__ = ["LiveRun", "RemoteExecutor", "Requests"]
-
-
 _MAX_VERIFIER_LOSSES = 3
 _MAX_SENT_BYTES = 256 * 1024  # The receiver reads a larger task or output from the store.
 # If the task and the parent outputs together are smaller than this, resending is cheaper than

@@ -14,8 +14,6 @@ from agentraft_ray.actors.rpc.names import shard_of
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.errors import StoreError
 
-__all__ = ["ShardWatch", "deployment_lease"]
-
 _log = logging.getLogger("agentraft_ray")
 
 # Ended runs are checked once per this many checks of the other coordinators.

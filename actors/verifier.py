@@ -45,8 +45,6 @@ from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier._base import VerifyInput
 from agentraft_ray.verifier._spending import Spending
 
-__all__ = ["VerifierActor", "VerifierSettings"]
-
 _GRACE_S = 0.25  # Lets a verifier that enforces its own deadline return its verdict and cost.
 
 

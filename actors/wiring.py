@@ -5,8 +5,6 @@ from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.ray_calls import RayPeer
 from agentraft_ray.checkpoint._encryption import cipher_from_key
 
-__all__ = ["cluster_store"]
-
 
 def cluster_store(spec: StoreSpec, deployment: str, encryption_key: str) -> ClusterStore:
     """Create the store client for a deployment. It connects on first use."""

@@ -70,8 +70,6 @@ from agentraft_ray.errors import AgentRaftError, InvalidPipeline, StoreUnavailab
 from agentraft_ray.taxonomy import Cost, FailureCause
 from agentraft_ray.telemetry import _semantics as semantics
 
-__all__ = ["WorkerActor", "WorkerSettings"]
-
 
 class LentSlots:
     """The concurrency slots that steps have released while they wait for child runs.

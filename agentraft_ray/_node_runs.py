@@ -8,8 +8,6 @@ from agentraft_ray._core.protocol.state.run_state import RunState
 from agentraft_ray._util.verdicts import plain_name
 from agentraft_ray.taxonomy import CostView
 
-__all__ = ["NodeRun", "NodeStatus", "count_nodes", "find_node_status", "list_nodes_by_step"]
-
 NodeStatus = Literal["running", "waiting", "committed", "failed", "rolled_back", "stopped"]
 
 

@@ -27,23 +27,6 @@ from agentraft_ray.events import verdict_of
 from agentraft_ray.taxonomy import FREE, Cost, CostView, VerificationResult
 from agentraft_ray.trace import Action, BlockedAction
 
-__all__ = [
-    "Commits",
-    "RunResult",
-    "RunStatusName",
-    "StepRun",
-    "add_actions",
-    "complete",
-    "error_result",
-    "last_error",
-    "replace_waits",
-    "result_of",
-    "result_with",
-    "status_result_of",
-    "steps_of",
-    "with_nodes",
-]
-
 _MAX_RESULT_STEPS = 10_000  # The result of a longer pipeline reads its steps from the log.
 
 

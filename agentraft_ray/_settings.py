@@ -30,20 +30,6 @@ from agentraft_ray.limits import DEPLOYMENT_LIMITS, MAX_RETENTION_S, Limits
 if TYPE_CHECKING:
     from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 
-__all__ = [
-    "ClusterOptions",
-    "ClusterSettings",
-    "LayeredSettings",
-    "Setting",
-    "create_cipher",
-    "create_settings",
-    "create_store",
-    "explain",
-    "limits_of",
-    "load_settings",
-    "store_arguments",
-]
-
 
 class Setting(NamedTuple):
     """The value, source and description of one setting. Secrets are masked."""

@@ -9,8 +9,6 @@ from agentraft_ray.cluster._cluster import Cluster
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.pipeline import Pipeline
 
-__all__ = ["wrap_on"]
-
 _clusters: dict[str, Cluster] = {}  # Keyed by deployment name.
 _joining = threading.Lock()
 

@@ -73,16 +73,6 @@ from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
 from agentraft_ray.telemetry._tracing import current_trace
 
-__all__ = [
-    "CLOSED",
-    "ClusterClient",
-    "CoordinatorClient",
-    "Subscriber",
-    "Subscription",
-    "rebuild_error",
-]
-
-
 _log = logging.getLogger("agentraft_ray")
 
 _MAX_BATCH = 500

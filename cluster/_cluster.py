@@ -49,8 +49,6 @@ from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.pipeline._step import ray_options_of
 
-__all__ = ["Cluster"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _CLOSE_S = 30.0

@@ -31,9 +31,6 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, Stor
 from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget
 
-__all__ = ["ClusterConnection"]
-
-
 _log = logging.getLogger("agentraft_ray")
 
 

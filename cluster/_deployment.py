@@ -31,17 +31,6 @@ from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.coordinator._notify.destinations import notifications_of
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
-__all__ = [
-    "build_spec",
-    "describe",
-    "nearest",
-    "own_name",
-    "running",
-    "start",
-    "stop",
-    "until_gone",
-]
-
 _log = logging.getLogger("agentraft_ray")
 
 GONE_S = 5.0

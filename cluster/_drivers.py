@@ -15,8 +15,6 @@ from agentraft_ray._core.engine.connection import SUSPEND_S, RunPartition
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.errors import AgentRaftError, StoreUnavailable
 
-__all__ = ["DriverClient"]
-
 _MAX_RESTARTS = 20
 
 

@@ -24,8 +24,6 @@ from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerifierFault
 
-__all__ = ["ModelStart", "check_fit"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _POLL_S = 0.25

@@ -28,14 +28,6 @@ from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.taxonomy import Cost
 
-__all__ = [
-    "build_budget",
-    "keep",
-    "load_pipeline",
-    "pipeline_of_run",
-    "with_settings",
-]
-
 _BUDGET = ("attempts", "tokens", "usd", "seconds", "reserve_tokens", "reserve_usd")
 
 

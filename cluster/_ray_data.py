@@ -23,8 +23,6 @@ from agentraft_ray.batch._running.driver import rows_per_block
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 
-__all__ = ["BLOCKS_PER_ACTOR", "DatasetStage", "in_blocks"]
-
 _log = logging.getLogger("agentraft_ray")
 
 # A block stays open until its slowest row has ended. The other blocks wait unread in Ray's object

@@ -12,8 +12,6 @@ from pathlib import Path
 from agentraft_ray._files.private_files import private_folder
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["ensure_private_token", "private_temp_directory", "warn_if_unprotected"]
-
 _log = logging.getLogger("agentraft_ray")
 
 

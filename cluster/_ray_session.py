@@ -25,26 +25,6 @@ from agentraft_ray.cluster._ray_security import (
 )
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = [
-    "actor_name",
-    "address",
-    "auth_mode",
-    "ends_with_program",
-    "expects_nodes",
-    "job_id",
-    "join",
-    "join_named",
-    "keep_sigterm_graceful",
-    "machines",
-    "network_address",
-    "node_id",
-    "on_loopback",
-    "peer",
-    "runtime_env",
-    "start_or_join",
-    "stop",
-]
-
 _CONNECT_S = 5.0
 _AS_JOB = "ray job submit --working-dir . -- python your_program.py"
 _AUTHENTICATION_FIX = (

@@ -11,8 +11,6 @@ from agentraft_ray.actors.fleet.table import FleetSettings
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 
-__all__ = ["describe_shortage"]
-
 _TIMEOUT_S = 2.0
 
 

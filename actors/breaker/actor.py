@@ -31,9 +31,6 @@ from agentraft_ray.breaker import BreakerState
 from agentraft_ray.breaker._scoped import BreakerPolicy, Permit, ScopedBreakers, ScopeStatus
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
-__all__ = ["BreakerActor", "read_statuses"]
-
-
 _log = logging.getLogger("agentraft_ray")
 
 

@@ -25,8 +25,6 @@ from agentraft_ray.breaker._scoped import BreakerPolicy, LocalPermit, Outcome, P
 from agentraft_ray.breaker._step_health import StepHealth
 from agentraft_ray.errors import AgentRaftError
 
-__all__ = ["ClusterBreakers"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _CALL_TIMEOUT_S = 10.0

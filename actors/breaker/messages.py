@@ -9,8 +9,6 @@ from agentraft_ray.breaker import BreakerState
 from agentraft_ray.breaker._scoped import LocalPermit, Outcome, Permit
 from agentraft_ray.checkpoint._run_store import MAX_DOCUMENT_BYTES
 
-__all__ = ["BreakerSettings", "ProbeRequest", "ScopeState", "SyncReply", "SyncRequest"]
-
 
 class BreakerSettings(msgspec.Struct, frozen=True):
     """The settings of a `BreakerActor`."""

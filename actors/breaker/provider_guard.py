@@ -10,8 +10,6 @@ from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.actors.rpc.timings import BreakerTimings
 from agentraft_ray.breaker._scoped import BreakerPolicy
 
-__all__ = ["ClusterGuard"]
-
 _Event = PermitGranted | PermitDenied
 
 

@@ -18,8 +18,6 @@ from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.peer import Channel, Peer, PeerLost
 from agentraft_ray.errors import AgentRaftError
 
-__all__ = ["RECONNECT_GRACE_S", "ClusterPermits", "LimiterSession"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _RECONNECT_DELAY_S = 0.2

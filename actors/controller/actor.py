@@ -32,8 +32,6 @@ from agentraft_ray.actors.wiring import cluster_store
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.telemetry._metrics import RESTARTS, collecting
 
-__all__ = ["ControllerActor"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _ROUND_S = 0.5

@@ -9,8 +9,6 @@ from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
 
-__all__ = ["call_blocking", "call_controller", "compare_sources"]
-
 _TIMEOUT_S = 120.0
 
 

@@ -13,8 +13,6 @@ import msgspec
 
 from agentraft_ray.actors.load import SATURATED
 
-__all__ = ["PoolSpec", "Sizer", "Usage"]
-
 _SUSTAINED_S = 5.0  # A shorter burst of CPU use, such as an import, adds no actor.
 _TARGET_LOAD = 0.5  # A pool shrinks only as far as its actors stay below this load.
 _MIN_GROWTH = 4  # The number of actors that a queue may request at once, even in a small pool.

@@ -18,9 +18,6 @@ from agentraft_ray.actors.rpc import names, ray_calls
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.errors import AgentRaftError
 
-__all__ = ["GPU_ONLY_LABEL", "RayPlatform", "actor_names"]
-
-
 GPU_ONLY_LABEL = "agentraft.io/gpu-only"
 """Nodes with the value "true" get no actor that could run elsewhere, so that they can end early."""
 

@@ -19,8 +19,6 @@ from agentraft_ray.actors.controller.pools import PoolSpec, Sizer, Usage
 from agentraft_ray.actors.load import load_between
 from agentraft_ray.errors import AgentRaftError
 
-__all__ = ["ActorPool", "Member", "Platform", "PoolReconciler", "Process", "Supervision"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _POLL_S = 0.4

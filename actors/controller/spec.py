@@ -21,8 +21,6 @@ from agentraft_ray.actors.wiring import cluster_store
 from agentraft_ray.actors.worker import WorkerSettings
 from agentraft_ray.checkpoint.redis._url import redact
 
-__all__ = ["MAX_POOL_SIZE", "DeploymentSpec"]
-
 MAX_POOL_SIZE = 256
 """The default limit of a pool whose actors reserve resources, and are thus limited by Ray too."""
 

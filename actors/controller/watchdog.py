@@ -9,8 +9,6 @@ from agentraft_ray.actors.rpc import ray_calls
 from agentraft_ray.actors.rpc.messages import Pong, decode
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 
-__all__ = ["watch_controller"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _PINGS = 3  # Counting pings instead of seconds ignores a suspension of the whole machine.

@@ -28,7 +28,6 @@ from agentraft_ray.taxonomy import FaultKind, VerifierFault
 if TYPE_CHECKING:
     from ray.serve.handle import DeploymentHandle
 
-__all__ = ["Applications", "delete_fleet"]
 
 _MANAGER = "agentraft_ray.actors.fleet.manager:FleetManager"
 _MANAGER_TIMEOUT_S = 120.0

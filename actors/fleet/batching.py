@@ -7,8 +7,6 @@ from agentraft_ray._serving.settings import Input, Scores
 from agentraft_ray._util.batching import Batcher
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = ["Result", "ScoreSender"]
-
 Result = Scores | VerifierFault
 
 _LOSSES = (FaultKind.CONNECTION, FaultKind.SERVER_ERROR)

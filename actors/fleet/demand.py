@@ -12,8 +12,6 @@ from msgspec.structs import replace
 
 from agentraft_ray._serving.settings import EngineSettings, Scaling
 
-__all__ = ["RENEWAL_S", "Demand"]
-
 RENEWAL_S = 30.0
 """How long a process that is using a model may stay silent."""
 

@@ -33,8 +33,6 @@ from agentraft_ray.actors.fleet.status import ModelState, ModelStatus, ServerSta
 from agentraft_ray.actors.fleet.table import FleetSettings, FleetTable
 from agentraft_ray.errors import MissingExtra
 
-__all__ = ["FleetManager"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _ROUND_S = 0.5

@@ -32,8 +32,6 @@ from agentraft_ray.verifier._base import Verifier, VerifyInput
 from agentraft_ray.verifier._calling import GIVEN, ask
 from agentraft_ray.verifier._spending import Spending
 
-__all__ = ["REFRESH_S", "FleetMember", "load_verifier", "shared_applications"]
-
 REFRESH_S = 1.0
 """The maximum age of the table from which a verdict takes its version."""
 

@@ -25,8 +25,6 @@ from agentraft_ray.actors.rpc import ray_calls
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.peer import PeerLost
 
-__all__ = ["NAMESPACE", "Registry"]
-
 NAMESPACE = "agentraft-fleet"
 
 _MAX_EXITS = 100

@@ -25,9 +25,6 @@ from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerifierFault
 
-__all__ = ["Replica"]
-
-
 _log = logging.getLogger("agentraft_ray")
 
 _POLL_S = 0.2

@@ -28,19 +28,6 @@ if TYPE_CHECKING:
     from ray.serve.config import AutoscalingContext
     from ray.serve.handle import DeploymentHandle
 
-__all__ = [
-    "MAX_STARTS",
-    "Application",
-    "ReplicaActor",
-    "application_name",
-    "delete",
-    "deploy",
-    "gpus_of",
-    "handle_of",
-    "import_serve",
-    "kill",
-    "observe",
-]
 
 MAX_STARTS = 3
 """The number of failed starts in a row after which a model counts as misconfigured."""

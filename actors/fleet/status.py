@@ -4,16 +4,6 @@ from typing import Literal
 
 import msgspec
 
-__all__ = [
-    "Disagreement",
-    "FleetStatus",
-    "ModelState",
-    "ModelStatus",
-    "ServerStatus",
-    "ShadowStatus",
-    "VerifierStatus",
-]
-
 ModelState = Literal["running", "starting", "waiting", "idle", "replaced", "failed"]
 
 

@@ -9,8 +9,6 @@ from agentraft_ray._serving.settings import EngineSettings
 from agentraft_ray.actors.fleet.status import Disagreement
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["FleetSettings", "FleetTable", "Rollout", "ShadowResults", "Version"]
-
 _MAX_DISAGREEMENTS = 100
 
 

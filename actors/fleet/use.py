@@ -14,9 +14,6 @@ from agentraft_ray.actors.fleet.status import ModelStatus
 from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = ["ModelUse"]
-
-
 _log = logging.getLogger("agentraft_ray")
 
 _REPORT_S = 0.5

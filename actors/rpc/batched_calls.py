@@ -14,8 +14,6 @@ from agentraft_ray.actors.rpc.peer import Channel, PeerLost
 from agentraft_ray.actors.rpc.sessions import ActorCalls, ClientSession
 from agentraft_ray.errors import AgentRaftError
 
-__all__ = ["BATCHED_METHODS", "CallClient", "CallServer"]
-
 BATCHED_METHODS = frozenset(
     {
         "find_effect",

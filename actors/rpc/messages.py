@@ -32,37 +32,6 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray.errors import AgentRaftError, ErrorType
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = [
-    "COORDINATOR_FULL",
-    "MAX_UNACKNOWLEDGED",
-    "OTHER_CODE",
-    "UNKNOWN_DEFINITION",
-    "Answered",
-    "Caching",
-    "DefinitionMissing",
-    "EventNotification",
-    "Failed",
-    "Loaded",
-    "Noticed",
-    "Notification",
-    "Outcome",
-    "Pong",
-    "Reply",
-    "ReplyBatch",
-    "Returning",
-    "RunSubmission",
-    "StepRequest",
-    "StepWaits",
-    "SubmissionAccepted",
-    "SubscriptionStarted",
-    "VerdictRequest",
-    "build_failure",
-    "build_outcome",
-    "decode",
-    "encode",
-    "result_of",
-]
-
 
 class _Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The base class of all messages."""

@@ -12,25 +12,6 @@ from agentraft_ray._util.identity import digest
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline._step import Step, ray_options_of
 
-__all__ = [
-    "DEFAULT",
-    "NAMESPACE",
-    "breaker",
-    "check_deployment",
-    "controller",
-    "coordinator",
-    "coordinator_of",
-    "group_of",
-    "is_exclusive",
-    "is_isolated",
-    "pool",
-    "reserves",
-    "shard_of",
-    "store",
-    "verifier",
-    "worker",
-]
-
 NAMESPACE = "agentraft"
 DEFAULT = "default"  # The deployment that `agentraft cluster up` starts without a name.
 _AMOUNTS = {"num_cpus": "CPU", "num_gpus": "GPU", "memory": "memory"}

@@ -4,8 +4,6 @@ from typing import Any, Protocol
 
 from agentraft_ray.errors import AgentRaftError
 
-__all__ = ["Channel", "Peer", "PeerLost", "Receiver"]
-
 
 class PeerLost(AgentRaftError):
     """An error raised when an actor has died, was replaced, or is unreachable.

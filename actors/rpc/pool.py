@@ -43,8 +43,6 @@ from agentraft_ray.actors.rpc.timings import Timings
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.taxonomy import FailureCause, VerificationResult
 
-__all__ = ["Pool"]
-
 _log = logging.getLogger("agentraft_ray")
 
 AnyRequest = StepRequest | VerdictRequest

@@ -21,8 +21,6 @@ from agentraft_ray.actors.rpc.peer import Channel, Peer, PeerLost, Receiver
 from agentraft_ray.actors.rpc.sessions import ClientSession
 from agentraft_ray.errors import AgentRaftError
 
-__all__ = ["RayPeer", "find", "ray_peer", "stop"]
-
 _RESTART_WAIT_S = 1.0  # Ray takes at least this long to fail a call to a restarting actor.
 _RESTART_POLL_S = 0.05
 

@@ -21,8 +21,6 @@ from agentraft_ray.actors.rpc.messages import (
 from agentraft_ray.actors.rpc.peer import Channel, PeerLost
 from agentraft_ray.actors.rpc.run_cache import RunCache
 
-__all__ = ["ClientQueue", "RequestServer"]
-
 # The number of cancellations to remember for each client if they arrive before their requests.
 MAX_EARLY_CANCELS = 1_024
 HEARTBEAT_S = 2.0  # A client with open requests receives a message at least this often.

@@ -14,8 +14,6 @@ from msgspec.structs import replace
 from agentraft_ray._core.protocol.data.values import TaskRecord
 from agentraft_ray.actors.rpc.messages import StepRequest, VerdictRequest
 
-__all__ = ["CacheIndex", "CachedRun", "RunCache"]
-
 MAX_BYTES = 64 * 1024 * 1024  # The limit for each channel.
 _EVICT_ABOVE = 0.75  # A fraction of `MAX_BYTES`. The rest is for the outputs of running steps.
 _ENTRY_BYTES = 250  # The overhead of one cached value.

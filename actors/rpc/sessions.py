@@ -24,8 +24,6 @@ import msgspec
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.peer import Channel, PeerLost, Receiver
 
-__all__ = ["ActorCalls", "ClientSession", "ServerSessions"]
-
 VERSION = 11
 """The version of the message format. An actor rejects sessions of another version."""
 

@@ -11,8 +11,6 @@ from collections.abc import Callable
 from agentraft_ray.actors.rpc.messages import MAX_UNACKNOWLEDGED, Notification, encode
 from agentraft_ray.actors.rpc.peer import Channel, PeerLost, Receiver
 
-__all__ = ["Subscriptions"]
-
 _MAX_BATCH = 1_000  # Notifications per message.
 
 

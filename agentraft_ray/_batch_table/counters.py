@@ -21,8 +21,6 @@ from agentraft_ray._core.protocol.state.answers import watch_key
 from agentraft_ray.breaker._start_order import Mark, StartOrder
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["NOTHING", "RATE_ROWS", "Amount", "Counters", "Increment"]
-
 _Guarded = Literal["claims", "failures"]
 
 RATE_ROWS = 100  # The number of consecutive rows to which `max_failure_rate` applies.

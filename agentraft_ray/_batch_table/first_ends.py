@@ -4,8 +4,6 @@ import msgspec
 
 from agentraft_ray.breaker._start_order import Mark
 
-__all__ = ["FirstEnds"]
-
 _MAX_ROWS = 1_024
 
 

@@ -11,8 +11,6 @@ from typing import Literal, get_args
 import msgspec
 from msgspec.structs import replace
 
-__all__ = ["ENDINGS", "MAX_PERIODS", "BatchHistory", "Ending", "Period"]
-
 Ending = Literal["passed", "waiting", "failed"]
 """The outcome of a row that has stopped. A wait for a routine approval counts as "passed"."""
 ENDINGS: tuple[Ending, ...] = get_args(Ending)

@@ -7,8 +7,6 @@ import msgspec
 from agentraft_ray._batch_table.counters import NOTHING, Amount
 from agentraft_ray.limits import Price
 
-__all__ = ["JobState", "StoredJob"]
-
 JobState = Literal["submitting", "running", "cancelled", "collected"]
 """The state of a provider's job. See `ProviderJob.state`."""
 

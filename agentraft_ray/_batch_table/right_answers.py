@@ -10,16 +10,6 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-__all__ = [
-    "LAST_STEP",
-    "PROTECTS_VALUE",
-    "AnswerSource",
-    "OwnOutput",
-    "OwnStatus",
-    "RightAnswer",
-    "Supplied",
-]
-
 AnswerSource = Literal["table", "audit", "review", "comparison"]
 OwnStatus = Literal["shipped", "held", "in_review", "failed", "unknown"]
 PROTECTS_VALUE: OwnStatus = "held"

@@ -21,8 +21,6 @@ from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.checkpoint._pages import PAGE_ROWS
 from agentraft_ray.errors import ArchiveFileMissing, BatchNotFound, StoreError
 
-__all__ = ["SealPage", "Sealer", "is_sealable_batch", "seal_page"]
-
 MIN_BATCH_ROWS = PAGE_ROWS
 """The size from which a batch is sealed. A smaller one uses little memory, and needs no pyarrow."""
 

@@ -64,18 +64,6 @@ from agentraft_ray.checkpoint._retention import RETENTION_FIELD, Retention
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX, JOURNAL, VERSION, TableChange
 from agentraft_ray.errors import ArchiveFileMissing, BatchNotFound, InvalidConfig, LogCorrupted
 
-__all__ = [
-    "AUDIT_SAMPLE",
-    "CHUNK_ROWS",
-    "BatchTable",
-    "Change",
-    "Transaction",
-    "audit_field",
-    "key_of",
-    "seal_batches",
-]
-
-
 AUDIT_SAMPLE = "audit.sample"
 CHUNK_ROWS = 256  # The number of rows in one read or transaction.
 _PAGES_PER_READ = 64

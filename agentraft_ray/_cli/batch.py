@@ -53,8 +53,6 @@ if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.coordinator._coordinator import Coordinator
 
-__all__ = ["batch"]
-
 
 class _OrderedGroup(click.Group):
     """A group that lists its commands in the order of their definition."""

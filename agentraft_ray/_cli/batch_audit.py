@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from agentraft_ray.coordinator import Coordinator
     from agentraft_ray.evaluation import AuditEstimate
 
-__all__ = ["audit_command", "importable_coordinator"]
-
 
 @click.command("audit")
 @click.argument("name")

@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from agentraft_ray.evaluation import ComparisonItem
     from agentraft_ray.evaluation._audit.comparison import Choice
 
-__all__ = ["EXIT_CODES", "ComparisonReport", "compare_command", "report_options"]
 
 EXIT_CODES = """\b
 Exit codes:

@@ -13,8 +13,6 @@ from agentraft_ray.batch import AsyncBatch, RowFilter
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
 
-__all__ = ["cancel", "cancel_rows", "pause"]
-
 
 @click.command()
 @click.argument("run_id")

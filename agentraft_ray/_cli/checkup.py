@@ -32,8 +32,6 @@ from agentraft_ray.checkpoint.redis._url import redact
 from agentraft_ray.coordinator._notify.destinations import notifications_of
 from agentraft_ray.errors import AgentRaftError, DurabilityUnverified, InvalidConfig, KeyMismatch
 
-__all__ = ["Check", "checkup"]
-
 State = Literal["ok", "warning", "missing"]
 
 _MAX_CLOCK_OFFSET_S = 1.0

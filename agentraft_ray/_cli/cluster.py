@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.cluster import Cluster
 
-__all__ = ["cluster", "use_local_ray"]
 
 _SHUTDOWN_TIMEOUT_S = 60.0
 _STARTUP_TIMEOUT_S = 180.0

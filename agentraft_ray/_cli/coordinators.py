@@ -28,14 +28,6 @@ if TYPE_CHECKING:
     from agentraft_ray.client import Client
     from agentraft_ray.cluster import Cluster
 
-__all__ = [
-    "as_ctrl_c",
-    "check_recorded_pipeline",
-    "connect_or_launch",
-    "in_process",
-    "names_input",
-    "resolve_pipeline",
-]
 
 _log = logging.getLogger("agentraft_ray")
 

@@ -15,7 +15,6 @@ from agentraft_ray._util.terminal import table_text
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings, Setting
 
-__all__ = ["doctor"]
 
 _SIGNS = {"ok": "✓", "warning": "!", "missing": "✗"}
 

@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.client import EraseReport
 
-__all__ = ["erase"]
 
 _MAX_LISTED = 20
 

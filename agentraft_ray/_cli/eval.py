@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from agentraft_ray.evaluation import EvaluationReport, Fault
     from agentraft_ray.evaluation._faults.rows import Experiment
 
-__all__ = ["eval_command"]
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 _NOT_REPRODUCED = {

@@ -6,8 +6,6 @@ from typing import Any
 from agentraft_ray._files.tables.base import Unreadable
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["MAX_HELD_CHARS", "hold_rows"]
-
 MAX_HELD_CHARS = 128 * 1024**2
 """The limit on the cells that are kept in memory. Each row counts `_ROW_CHARS` more."""
 

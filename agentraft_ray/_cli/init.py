@@ -7,8 +7,6 @@ import click
 from agentraft_ray._cli.options import json_option
 from agentraft_ray._cli.output import Printer
 
-__all__ = ["init"]
-
 _TEMPLATE = Path(__file__).parent / "project"
 _NAMES = {
     "gitignore": ".gitignore",

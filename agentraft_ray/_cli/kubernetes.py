@@ -17,8 +17,6 @@ from agentraft_ray.cluster.kubernetes._render_secrets import generate_secrets
 from agentraft_ray.cluster.kubernetes._resources import AgentRaftBatch, AgentRaftCluster
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["kubernetes"]
-
 
 @click.group()
 def kubernetes() -> None:

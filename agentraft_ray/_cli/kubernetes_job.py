@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.client import Client
 
-__all__ = ["job", "run_until_signal"]
 
 _ray_option = click.option("--ray-url", required=True, help="The address of Ray's dashboard.")
 

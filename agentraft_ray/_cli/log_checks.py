@@ -21,8 +21,6 @@ from agentraft_ray.errors import ArchiveFileMissing, RunExpired
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
 
-__all__ = ["check_logs"]
-
 
 class _Findings(NamedTuple):
     """The reports, the error of each unreadable run, and the number of runs that lists omit."""

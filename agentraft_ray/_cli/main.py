@@ -16,8 +16,6 @@ from agentraft_ray._cli.basics import EXIT_CODES, FAILED, OK, USAGE, store_param
 from agentraft_ray._patches.garbage import collecting_rarely
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, InvalidPipeline, VerifierUnavailable
 
-__all__ = ["main"]
-
 
 class _Command(NamedTuple):
     """The location of a command's implementation, and its one-line description."""

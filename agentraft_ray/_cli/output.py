@@ -22,20 +22,6 @@ from agentraft_ray.trace import Action, BlockedAction
 if TYPE_CHECKING:
     from agentraft_ray.client import WaitView
 
-__all__ = [
-    "Printer",
-    "ago",
-    "as_json",
-    "clean",
-    "describe_action",
-    "describe_block",
-    "echo",
-    "exit_code",
-    "file_errors",
-    "item_id",
-    "only_results_on_stdout",
-    "worst",
-]
 
 _MAX_ARGUMENT_CHARS = 200
 _STOPPED_BY = frozenset({"CircuitBreakerOpen", "BudgetExhausted"})

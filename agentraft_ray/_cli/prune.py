@@ -11,7 +11,6 @@ from agentraft_ray._util.display import format_count
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
 
-__all__ = ["prune"]
 
 _KEPT_S = 7 * 86_400.0
 

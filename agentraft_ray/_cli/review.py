@@ -59,8 +59,6 @@ from agentraft_ray.client._decisions import RunDecisions, send_pending
 from agentraft_ray.client._review_inbox import CAUSES, MAX_PAGE_ENTRIES, ReviewOrder
 from agentraft_ray.errors import WaitEnded
 
-__all__ = ["review"]
-
 _FILE = click.Path(dir_okay=False, path_type=Path)
 _ITEM_COMMANDS = (*get_args(DecisionKind), "correct")
 

@@ -75,7 +75,6 @@ if TYPE_CHECKING:
     from agentraft_ray.coordinator import Coordinator
     from agentraft_ray.events import Event
 
-__all__ = ["resume", "retry", "run"]
 
 _DECISIONS = {
     "approval": "agentraft show {0} --outputs; agentraft review {0} accept",

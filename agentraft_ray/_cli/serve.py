@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.serve._server import ListenAddress
 
-__all__ = ["run_monitor", "serve"]
-
 
 @click.command()
 @click.option(

@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     )
     from agentraft_ray.events import Event
 
-__all__ = ["event_line", "show"]
 
 _PAGE = 500
 _MAX_TRANSCRIPTS = 50

@@ -16,7 +16,6 @@ from agentraft_ray.taxonomy import CostView
 if TYPE_CHECKING:
     from agentraft_ray.client import OutputView, Transcript, TranscriptCall
 
-__all__ = ["highlight_ranges", "print_transcript", "print_value"]
 
 _MAX_CHARS = 1_000
 _MAX_LINES = 12

@@ -21,8 +21,6 @@ from agentraft_ray._files.s3_settings import with_s3_settings
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["FileInfo", "Location", "is_relative_name", "open_location"]
-
 _S3_CONNECT_TIMEOUT_S = 5
 _S3_READ_TIMEOUT_S = 30
 _S3_MAX_ATTEMPTS = 3

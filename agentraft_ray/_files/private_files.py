@@ -7,8 +7,6 @@ from typing import IO, Any
 
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["FILE_UMASK", "open_private", "private_folder", "sync_folder"]
-
 FILE_UMASK = 0o077
 """The umask for child processes that write AgentRaft's files."""
 

@@ -11,8 +11,6 @@ from typing import Any
 
 from agentraft_ray._util.extras import importing_extra
 
-__all__ = ["with_s3_settings"]
-
 _MAX_CACHED_BUCKETS = 64
 _TIMEOUT_S = 10
 

@@ -24,17 +24,6 @@ from agentraft_ray._util.outages import Disconnected, KnownOutage, Outage, outag
 from agentraft_ray._util.running_step import assigned, running_step
 from agentraft_ray.taxonomy import FaultKind
 
-__all__ = [
-    "McpRequest",
-    "before_mcp_call",
-    "broken_failure",
-    "hook",
-    "is_session_usable",
-    "may_keep_state",
-    "on_mcp_failure",
-    "unsent_failure",
-]
-
 on_mcp_failure: ContextVar[Callable[[Exception], None] | None] = ContextVar(
     "agentraft_on_mcp_failure", default=None
 )

@@ -25,8 +25,6 @@ from agentraft_ray.errors import (
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.pipeline._prompt import CANDIDATES_IN_VOTE, Prompt
 
-__all__ = ["CandidateSearch", "chosen_reply"]
-
 _MAX_CANDIDATES = 128  # OpenAI's limit on `n`
 # The samples only have to contain the reply, because the log-probabilities decide among them.
 _TEMPERATURE = 1.5

@@ -10,8 +10,6 @@ from agentraft_ray._values.json_schema import Schema
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import StepContext
 
-__all__ = ["ClassModel", "Guess", "OutputClasses"]
-
 
 @dataclass(frozen=True)
 class OutputClasses:

@@ -25,8 +25,6 @@ from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = ["DecisionModel", "Render"]
-
 _MIN_PROBABILITY = 0.95
 _TASK = "Follow the request in the input."
 

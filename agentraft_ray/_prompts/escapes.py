@@ -12,8 +12,6 @@ from agentraft_ray._values.content import texts_in
 from agentraft_ray.errors import OutputRejected
 from agentraft_ray.pipeline import StepContext
 
-__all__ = ["check_escapes", "may_have_escapes"]
-
 _NAMES = {
     "\b": "a backspace",
     "\f": "a form feed",

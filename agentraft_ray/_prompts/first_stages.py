@@ -18,8 +18,6 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.pipeline._prompt import SPOT_CHECK_SHARE, Prompt, may_abstain
 
-__all__ = ["FirstStage", "FirstStages"]
-
 
 @dataclass(frozen=True)
 class FirstStage:

@@ -22,16 +22,6 @@ from agentraft_ray._values.instances import json_like, json_value
 from agentraft_ray.errors import InvalidFile, NonRetryableError
 from agentraft_ray.pipeline import StepContext
 
-__all__ = [
-    "Prompt",
-    "format_input",
-    "label_files",
-    "prompt_of",
-    "prompt_parts",
-    "with_decoded_media",
-    "with_loaded_files",
-]
-
 Prompt = Callable[[StepContext], Any]
 """A function that builds an agent's input from the context of its step."""
 

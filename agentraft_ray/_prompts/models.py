@@ -20,8 +20,6 @@ from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.pipeline._prompt import TRAINED, may_abstain
 
-__all__ = ["StepModels", "as_final_error"]
-
 _Stages = Sequence[Sequence[str]]
 
 

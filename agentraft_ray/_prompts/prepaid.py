@@ -6,8 +6,6 @@ from msgspec.structs import replace
 
 from agentraft_ray._core.worker.running_step import RunningStep
 
-__all__ = ["prepaid_first"]
-
 _Ask = Callable[[str, str], Awaitable[str]]
 
 

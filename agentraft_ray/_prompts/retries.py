@@ -17,18 +17,6 @@ from agentraft_ray._values.readable import as_json
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import REJECTION_NOTICE
 
-__all__ = [
-    "RejectedRequest",
-    "Resampling",
-    "correction",
-    "correction_by_reviewers",
-    "describe_rejection",
-    "find_noted_reply",
-    "read_noted_output",
-    "rejected_requests",
-    "resampling_for",
-]
-
 
 def _replay_of(ctx: StepContext) -> Replay:
     """Return the history of a running step, without creating its journal."""

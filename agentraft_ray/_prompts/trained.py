@@ -28,8 +28,6 @@ from agentraft_ray.pipeline import StepContext
 from agentraft_ray.pipeline._placeholders import values_named
 from agentraft_ray.taxonomy import FaultKind
 
-__all__ = ["TrainedModel"]
-
 _TIMEOUT_S = 900.0  # It includes the download of the model, so the step's timeouts do not apply.
 _MAX_LISTED_CLASSES = 20
 

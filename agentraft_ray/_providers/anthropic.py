@@ -11,8 +11,6 @@ from agentraft_ray._providers.prompt_cache import marked_blocks
 from agentraft_ray._providers.sdk_client import SdkClient
 from agentraft_ray.taxonomy import VerifierFault
 
-__all__ = ["AnthropicClient", "messages_request", "open_client"]
-
 _MARK = {"cache_control": {"type": "ephemeral"}}
 
 

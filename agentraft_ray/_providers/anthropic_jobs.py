@@ -21,8 +21,6 @@ from agentraft_ray._providers.base import (
 from agentraft_ray._providers.job_results import json_lines
 from agentraft_ray._providers.jobs import CLOCK_SKEW_S, JobLine, JobProgress, Search, is_not_found
 
-__all__ = ["JOB_API", "AnthropicJobs", "parse_line"]
-
 _PATH = "/v1/messages/batches"
 _REQUEST = b'{"custom_id":"%b","params":%b}'
 _PAGE_SIZE = 100

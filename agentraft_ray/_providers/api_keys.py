@@ -5,8 +5,6 @@ from collections.abc import Awaitable, Callable
 
 from agentraft_ray._util.blocking import in_thread
 
-__all__ = ["ApiKey", "issued_keys", "key_source"]
-
 ApiKey = str | Callable[[], str | Awaitable[str]]
 """A key, or a sync or async function that returns the current key."""
 

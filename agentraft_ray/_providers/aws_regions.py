@@ -6,8 +6,6 @@ from functools import lru_cache
 
 from agentraft_ray._providers.registry import BEDROCK_REGION
 
-__all__ = ["aws_region", "geography_of", "region_in", "with_geography"]
-
 # The prefix of an inference profile, with the regions from which it is used. The profile "apac"
 # is omitted, because it spans many jurisdictions.
 _GEOGRAPHIES = {

@@ -30,9 +30,6 @@ from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.thread_pool import ThreadPool
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = ["BedrockClient", "open_client"]
-
-
 _THREAD_IDLE_S = 1.0  # The idle timeout is short, so that a run leaves no thread behind.
 
 

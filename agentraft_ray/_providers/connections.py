@@ -23,19 +23,6 @@ from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.waves import Gathering
 from agentraft_ray.limits import ProviderLimits
 
-__all__ = [
-    "ProviderClient",
-    "ProviderConnections",
-    "VerdictScope",
-    "current_verdict_scope",
-    "guard_process",
-    "has_fleet",
-    "in_verdict_scope",
-    "join_fleet",
-    "loop_connections",
-]
-
-
 _EXIT_TIMEOUT_S = 1.0  # A step that blocks the event loop must not keep the program from ending.
 
 

@@ -18,15 +18,6 @@ from agentraft_ray._providers.attachments import Content, join_contents, text_in
 from agentraft_ray._providers.base import Completion, ProviderConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = [
-    "FILLER",
-    "detect_truncation",
-    "filled_context",
-    "generous_token_count",
-    "is_capped",
-    "is_ollama",
-]
-
 Probe = Callable[[str, Content], Awaitable[Completion | VerifierFault]]
 """A function that sends a system prompt and a user prompt with a minimal output limit."""
 

@@ -26,16 +26,6 @@ from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = [
-    "DecisionClient",
-    "DecisionQuestion",
-    "ModelDecision",
-    "add_advice",
-    "class_question",
-    "open_client",
-    "warn_about_alias",
-]
-
 _MAX_OPTIONS = 255
 _MIN_LABEL_MASS = 0.9
 _ROUNDING = 0.005  # A server may round each probability to 0.01.

@@ -21,8 +21,6 @@ from agentraft_ray._providers.registry import split_model
 from agentraft_ray.limits import ProviderLimits, RateLimit
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = ["Endpoint", "EndpointGuard", "LocalGuard", "Outcome", "send_limited"]
-
 Outcome = Literal["success", "failure", "released"]
 
 _FAILURES = frozenset(

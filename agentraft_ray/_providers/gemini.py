@@ -19,8 +19,6 @@ from agentraft_ray._providers.streams import streamed_completion
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray.taxonomy import VerifierFault
 
-__all__ = ["GeminiClient", "open_client"]
-
 _SDK_SLACK_S = 5.0
 _MIN_THINKING_BUDGET = 128  # the fewest tokens that Gemini 2.5 Pro accepts
 

@@ -10,18 +10,6 @@ from agentraft_ray._providers.base import ProviderConfig, fault_of, read
 from agentraft_ray._providers.bedrock import BedrockClient
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = [
-    "GROUNDING_UNITS",
-    "MAX_CONTENT_CHARS",
-    "MAX_QUERY_CHARS",
-    "MAX_SOURCE_CHARS",
-    "UNIT_CHARS",
-    "Assessment",
-    "FilterScore",
-    "GroundingRequest",
-    "apply_guardrail",
-]
-
 # From "Use contextual grounding check to filter hallucinations in responses" in the Bedrock user
 # guide.
 MAX_SOURCE_CHARS = 100_000

@@ -9,8 +9,6 @@ from agentraft_ray._providers.reply_size import check_reply_size
 from agentraft_ray._util.lines import LineBuffer
 from agentraft_ray.errors import AgentRaftError
 
-__all__ = ["json_lines"]
-
 MAX_RESULT_LINES = 100_000
 """No provider accepts a larger job, and the jobs of a batch are much smaller."""
 

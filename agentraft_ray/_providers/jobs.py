@@ -20,19 +20,6 @@ from agentraft_ray._providers.registry import PROVIDERS
 from agentraft_ray._providers.tiers import JOB_TIER
 from agentraft_ray._util.outages import http_response_of
 
-__all__ = [
-    "CLOCK_SKEW_S",
-    "JobApi",
-    "JobClients",
-    "JobLine",
-    "JobProgress",
-    "Search",
-    "is_not_found",
-    "job_api",
-    "select_pricing",
-]
-
-
 CLOCK_SKEW_S = 900
 """The amount by which our clock may be ahead of the provider's."""
 

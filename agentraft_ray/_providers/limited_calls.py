@@ -24,20 +24,6 @@ from agentraft_ray._providers.registry import OPENAI_DECISIONS, PROVIDERS
 from agentraft_ray._util.running_step import assigned, has_event_loop
 from agentraft_ray.limits import RateLimit
 
-__all__ = [
-    "LimitScope",
-    "LimitedCall",
-    "PermitTimeout",
-    "call_priority",
-    "count_exempt_tokens",
-    "count_tokens",
-    "current_limits",
-    "is_batch",
-    "limit_call",
-    "limits_for",
-    "model_names",
-]
-
 # A request that is sent this long after its permit was granted needs a new permit.
 _MAX_PERMIT_AGE_S = MAX_TRANSIT_S - 2.0
 _counting = threading.RLock()

@@ -11,20 +11,6 @@ from typing import NamedTuple
 
 from agentraft_ray._providers.output_limits import rejects_output_limit
 
-__all__ = [
-    "TOOL_APIS",
-    "CacheMark",
-    "FileLimits",
-    "Mechanism",
-    "ModelTraits",
-    "Thinking",
-    "adapt_traits",
-    "bills_search_per_prompt",
-    "lacks_thinking_levels",
-    "model_keys",
-    "without_marks",
-]
-
 
 class Mechanism(str, Enum):
     """The ways to constrain a reply to the verdict format, strictest first."""

@@ -16,8 +16,6 @@ from agentraft_ray._providers.registry import VLLM
 from agentraft_ray._providers.sdk_client import SdkClient
 from agentraft_ray.taxonomy import VerifierFault
 
-__all__ = ["OpenAIClient", "chat_request", "open_client"]
-
 _EFFORTS = {Thinking.OFF: "none", Thinking.LEAST: "minimal", Thinking.LOW: "low"}
 _MARK = {"prompt_cache_breakpoint": {"mode": "explicit"}}
 _SAMPLED_TOKENS = 40  # At a high temperature, the unlikely tokens would spoil most samples.

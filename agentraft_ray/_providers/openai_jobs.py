@@ -17,8 +17,6 @@ from agentraft_ray._providers.job_results import json_lines
 from agentraft_ray._providers.jobs import CLOCK_SKEW_S, JobLine, JobProgress, Search, is_not_found
 from agentraft_ray._providers.openai import chat_request
 
-__all__ = ["JOB_API", "OpenAIJobs", "parse_line"]
-
 _CHAT = "/v1/chat/completions"
 _LINE = b'{"custom_id":"%b","method":"POST","url":"/v1/chat/completions","body":%b}\n'
 _TOKEN_FIELD = "agentraft_job"

@@ -10,8 +10,6 @@ from typing import Any
 
 from agentraft_ray._providers.rate_limiter import LimitDemand
 
-__all__ = ["Permits", "Ticket"]
-
 
 class Ticket:
     """A request for a permit. Its holder must call `release`, whether or not it was granted.

@@ -16,14 +16,6 @@ from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.limits import RateLimit
 
-__all__ = [
-    "ProcessPermits",
-    "check_limit_name",
-    "checked_rate_limits",
-    "process_permits",
-    "warn_unused",
-]
-
 _log = logging.getLogger("agentraft_ray")
 _EXAMPLE = "Write rate_limits={'openai': RateLimit(requests_per_minute=600)}."
 _MIN_SIMILARITY = 0.8

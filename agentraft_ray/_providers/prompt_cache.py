@@ -25,16 +25,6 @@ from agentraft_ray._providers.models import CacheMark
 from agentraft_ray._util.model_waits import around_model_waits
 from agentraft_ray._util.throttled_log import warn_once
 
-__all__ = [
-    "PromptMarks",
-    "RecentStarts",
-    "UnmarkedRequests",
-    "controls_caching",
-    "hash_starts",
-    "marked_blocks",
-    "split_at",
-]
-
 _Part = str | Attachment
 
 MIN_REQUESTS = 2

@@ -8,8 +8,6 @@ from agentraft_ray._providers.base import ProviderConfig
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.pipeline import StepContext
 
-__all__ = ["PromptRequest", "RequestMaker", "text_of"]
-
 _DIGEST_BYTES = 16
 
 

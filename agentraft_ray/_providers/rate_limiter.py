@@ -16,8 +16,6 @@ from typing import NamedTuple
 
 from agentraft_ray.limits import RateLimit
 
-__all__ = ["MAX_TRANSIT_S", "LimitClaim", "LimitDemand", "Priority", "RateLimiter", "Reservation"]
-
 WINDOW_S = 60.0
 MAX_TRANSIT_S = 5.0
 """The longest assumed delay between granting a request and the server counting it."""

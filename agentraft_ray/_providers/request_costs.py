@@ -16,8 +16,6 @@ from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["RequestCosts"]
-
 
 class RequestCosts:
     """The costs of one request. The user's `prices` override list prices."""

@@ -5,8 +5,6 @@ from typing import NamedTuple
 from agentraft_ray._providers.responses.openai import read_chat
 from agentraft_ray._providers.responses.values import Json
 
-__all__ = ["SampledReply", "samples_in"]
-
 
 class SampledReply(NamedTuple):
     """One of several replies to a request.

@@ -16,19 +16,6 @@ from agentraft_ray._providers.registry import (
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 
-__all__ = [
-    "LOCAL",
-    "MODEL_VARIABLE",
-    "PROVIDER_VARIABLE",
-    "FoundModel",
-    "choose",
-    "default_model",
-    "default_model_problem",
-    "find",
-    "is_judge_named",
-    "judge_model",
-]
-
 PROVIDER_VARIABLE = "AGENTRAFT_VERIFIER_PROVIDER"
 BEDROCK_SWITCH = "AGENTRAFT_USE_BEDROCK"
 """The variable that enables Bedrock on a machine with implicit credentials, such as a role."""

@@ -7,8 +7,6 @@ from agentraft_ray._providers.base import Completion, completion_from
 from agentraft_ray._providers.responses import StreamReader, Wire
 from agentraft_ray._providers.responses.values import Json
 
-__all__ = ["streamed_completion"]
-
 
 def streamed_completion(wire: Wire, events: Sequence[Json]) -> Completion:
     """Return the reply that the events of a stream form.

@@ -7,9 +7,6 @@ from agentraft_ray._providers.output_limits import MAX_TOKENS, OutputLimit, Rece
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = ["request_whole_reply"]
-
-
 _REJECTIONS = (FaultKind.BAD_REQUEST, FaultKind.TOO_LONG)
 
 

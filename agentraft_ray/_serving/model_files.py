@@ -14,20 +14,6 @@ from agentraft_ray._serving.encoders.classifier import (
 from agentraft_ray._serving.settings import MAX_PROMPT_TOKENS, EngineSettings, Mode
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = [
-    "ADAPTER_CONFIG",
-    "ENCODER_TYPES",
-    "SUPPORTED_LABELS",
-    "TRAINING_RECORD",
-    "Adapter",
-    "ModelFiles",
-    "adapter_path",
-    "context_tokens",
-    "is_quantized",
-    "open_model",
-    "servable_path",
-]
-
 TRAINING_RECORD = "training.json"
 ENCODER_TYPES = ("bert", "modernbert", "roberta", "xlm-roberta")  # the encoders of vLLM 0.32
 

@@ -23,8 +23,6 @@ from agentraft_ray._serving.vllm.command import check_server_args
 from agentraft_ray._util.signatures import read_annotations
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["engine_settings", "generator_settings"]
-
 _DEFAULT_MAX_LORA_RANK = 64
 # Such weights fit this share of a 16 GB GPU, even after their conversion to float32.
 _SMALL_ENCODER_BYTES = 1024**3

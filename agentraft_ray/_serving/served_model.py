@@ -16,8 +16,6 @@ from agentraft_ray.errors import InvalidConfig, MissingExtra
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = ["RemoteModel", "ServedModel"]
-
 _SOURCE = "vllm"
 _TIME_SHARE = 0.9  # A fault must arrive before the caller's own timeout, which names no cause.
 

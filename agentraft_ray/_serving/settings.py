@@ -13,23 +13,6 @@ import msgspec
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = [
-    "ENCODER_MODES",
-    "MAX_PROMPT_TOKENS",
-    "PROGRAM_OPTIONS",
-    "EngineOptions",
-    "EngineSettings",
-    "Engines",
-    "Input",
-    "LabelRequest",
-    "Mode",
-    "Scaling",
-    "Scores",
-    "encode_ray_options",
-    "is_not_ready",
-    "not_ready",
-]
-
 Mode = Literal["classify", "embed", "generate", "head", "spans"]
 """The kind of request. See `EngineSettings`."""
 

@@ -3,9 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
-__all__ = ["MAX_BATCH", "Batcher"]
-
-
 MAX_BATCH = 16
 _LINGER_S = 0.1  # The longest time that a request waits for others.
 

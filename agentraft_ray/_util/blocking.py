@@ -12,18 +12,6 @@ from typing import Any
 from agentraft_ray._util.running_step import inheriting_step
 from agentraft_ray._util.thread_pool import ThreadPool
 
-__all__ = [
-    "default_executor",
-    "in_thread",
-    "is_async",
-    "is_cancellation_or_exit",
-    "maybe_await",
-    "run_blocking",
-    "runtime_threads",
-    "user_threads",
-]
-
-
 _MAX_RUNTIME_THREADS = 256
 _MAX_EXECUTOR_THREADS = 10_000  # Linux runs out of memory maps at about 30,000 threads in a process
 

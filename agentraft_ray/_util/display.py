@@ -9,16 +9,6 @@ from collections.abc import Iterable, Sequence
 
 from agentraft_ray.taxonomy import CostView
 
-__all__ = [
-    "cost_text",
-    "duration_text",
-    "format_count",
-    "html_facts",
-    "html_table",
-    "in_notebook",
-    "price_text",
-]
-
 _MAX_CELL_CHARS = 500
 _STYLE = 'style="text-align: left; vertical-align: top; white-space: pre-wrap"'
 

@@ -4,8 +4,6 @@ import re
 from collections import deque
 from collections.abc import Iterable, Mapping
 
-__all__ = ["find_keys", "mask_keys", "remember_keys"]
-
 _MASK = "[key]"
 _HEADERS = ("authorization", "x-api-key", "api-key", "x-goog-api-key")
 # A shorter key is a placeholder for a local server, and may be an ordinary word.

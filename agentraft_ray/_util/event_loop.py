@@ -12,9 +12,6 @@ from typing import Any
 from agentraft_ray._util.blocking import default_executor
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 
-__all__ = ["EventLoopThread", "has_run_sync_loop", "run_sync_loop"]
-
-
 _SIGNAL_CHECK_S = 0.05
 
 

@@ -6,8 +6,6 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
-__all__ = ["exports"]
-
 
 def exports(
     package: str, names: Mapping[str, str]

@@ -6,16 +6,6 @@ from contextlib import contextmanager
 
 from agentraft_ray.errors import MissingExtra
 
-__all__ = [
-    "EXTRAS",
-    "describe_missing",
-    "importing_extra",
-    "install_command",
-    "is_installed",
-    "missing_modules",
-    "require_extra",
-]
-
 _GROUNDING = ("simplemma", "text_to_num")
 
 EXTRAS: dict[str, tuple[str, ...]] = {

@@ -6,27 +6,6 @@ from typing import NamedTuple
 
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = [
-    "CHILD_RUN_ID",
-    "GENESIS",
-    "NO_OWNER",
-    "SHARED_KEY_CHARS",
-    "OwnerToken",
-    "chain",
-    "check_new_run_id",
-    "check_run_id",
-    "check_run_ids",
-    "child_record_id",
-    "digest",
-    "digest_of_parts",
-    "effect_key",
-    "experiment_prefix",
-    "is_batch_run",
-    "is_experiment",
-    "is_experiment_run",
-    "row_of_run",
-]
-
 _RUN_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")
 # The id of a batch row's run starts with the batch's name and the row's key.
 _BATCH_RUN_ID = re.compile(r"([^.]+)\.([0-9a-f]{24})(?:\.|$)")

@@ -12,15 +12,6 @@ from agentraft_ray._util.settings_files import project_directory
 from agentraft_ray._util.tracebacks import describe_exception
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
-__all__ = [
-    "add_project_to_path",
-    "import_object",
-    "in_script",
-    "module_name",
-    "path_of",
-    "path_of_node",
-]
-
 
 def add_project_to_path() -> list[str]:
     """Make the working directory and the project importable, and return both.

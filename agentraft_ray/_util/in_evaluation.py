@@ -20,20 +20,6 @@ from agentraft_ray._util.identity import digest
 from agentraft_ray._util.tracebacks import chain_of
 from agentraft_ray.errors import NonRetryableError
 
-__all__ = [
-    "JOBS_PIPELINE",
-    "REJECTED",
-    "evaluation_process",
-    "in_evaluation",
-    "is_rejected_by_evaluation",
-    "job_prefix",
-    "mark_of_new_work",
-    "may_be_evaluated",
-    "note_unseen_effect",
-    "reject_in_evaluation",
-    "unseen_effects",
-]
-
 in_evaluation: ContextVar[bool | None] = ContextVar("agentraft_in_evaluation", default=None)
 """True in an evaluated step, False in work that is known to be real, and otherwise None."""
 

@@ -6,8 +6,6 @@ from collections import defaultdict
 from collections.abc import Callable
 from weakref import WeakValueDictionary
 
-__all__ = ["after_iterations"]
-
 
 class _Counter:
     """The count of one loop's iterations. Only its scheduled callback keeps it alive."""

@@ -7,8 +7,6 @@ import msgspec
 from agentraft_ray._util.outages import Outage, causes_of, http_response_of
 from agentraft_ray.taxonomy import FaultKind
 
-__all__ = ["LoadNotice", "OutageNotice", "is_near_timeout"]
-
 _NEAR_TIMEOUT = 0.5
 _PROBLEMS = {
     FaultKind.CONNECTION: "cannot be reached",

@@ -2,8 +2,6 @@
 
 from agentraft_ray._util.identity import digest
 
-__all__ = ["id_of"]
-
 
 def id_of(identity: str) -> str:
     """Return the short id of the verifier with this identity."""

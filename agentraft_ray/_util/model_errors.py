@@ -18,14 +18,6 @@ import re
 
 from agentraft_ray.taxonomy import FaultKind
 
-__all__ = [
-    "CLIENT_ERRORS",
-    "SHARED_CONTEXT_FULL",
-    "is_provider_filter",
-    "kind_of_response",
-    "status_of_code",
-]
-
 SHARED_CONTEXT_FULL = "context size has been exceeded"
 """The message of llama.cpp when concurrent requests overfill the context that they share."""
 

@@ -4,8 +4,6 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 
-__all__ = ["around_model_waits"]
-
 around_model_waits: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar(
     "agentraft_model_waits", default=nullcontext
 )

@@ -31,26 +31,6 @@ from agentraft_ray._util.open_files import is_exhaustion
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.taxonomy import FaultKind
 
-__all__ = [
-    "CREDENTIAL_FAULTS",
-    "EFFECT",
-    "FINAL_FAULTS",
-    "OVERLOADS",
-    "SCOPE",
-    "Disconnected",
-    "KnownOutage",
-    "Outage",
-    "causes_of",
-    "duration_s",
-    "http_response_of",
-    "is_model_error",
-    "is_model_limit_error",
-    "model_fault",
-    "outage_of",
-    "requested_delay_s",
-    "retry_after_s",
-]
-
 SCOPE = "outage:"
 """The prefix of breaker scopes that let one run probe a service for all waiting runs."""
 EFFECT = "effect "

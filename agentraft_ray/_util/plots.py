@@ -6,8 +6,6 @@ from pathlib import Path
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["check_plot"]
-
 
 def check_plot(path: Path, option: str = "--plot") -> None:
     """Raise InvalidConfig or MissingExtra unless a plot can be written to `path`."""

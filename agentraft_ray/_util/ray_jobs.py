@@ -6,8 +6,6 @@ from pathlib import Path
 
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["in_ray_job", "path_in_ray_cache", "require_permanent"]
-
 # Ray keeps a temporary copy of each job's code in a folder under this path.
 _RAY_CACHE = ("runtime_resources", "working_dir_files")
 

@@ -3,8 +3,6 @@
 import sys
 from pathlib import Path
 
-__all__ = ["has_changed_directory", "script_directory", "script_path", "working_directory"]
-
 
 def working_directory() -> Path | None:
     """Return the working directory, or None if it has been deleted."""

@@ -2,8 +2,6 @@
 
 import re
 
-__all__ = ["is_secret_variable"]
-
 _SECRET_NAME = re.compile(
     r"(^|_)(API)?(KEY|TOKEN|SECRET|CREDENTIAL)S?(_|$)|PASSW"
     r"|^AGENTRAFT_(STORE|CONFIG|NOTIFY)$|^REDIS_URL$",

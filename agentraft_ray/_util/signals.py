@@ -7,8 +7,6 @@ import threading
 from collections.abc import Iterator
 from typing import NoReturn
 
-__all__ = ["exit_on_stop_signals", "wait_for_stop_signal"]
-
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 _SIGNAL_EXIT_STATUS = 128  # A shell adds the signal's number to this.
 

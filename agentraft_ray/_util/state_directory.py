@@ -3,8 +3,6 @@
 import os
 from pathlib import Path
 
-__all__ = ["state_directory", "user_directory"]
-
 
 def state_directory() -> Path:
     """Return AgentRaft's folder in the user's state directory. It may not exist."""

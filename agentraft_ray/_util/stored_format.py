@@ -4,8 +4,6 @@ One number covers all stored data, and records have no versions of their own. An
 default does not change it. Saved models have their own manifest.
 """
 
-__all__ = ["FORMAT", "MARK", "RELEASE", "other_format"]
-
 FORMAT = "5"
 """The only format that this release reads."""
 

@@ -2,8 +2,6 @@
 
 import sqlite3
 
-__all__ = ["create_database"]
-
 
 def create_database(schema: str) -> sqlite3.Connection:
     """Return a new database with these tables. The caller must close it."""

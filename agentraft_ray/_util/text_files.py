@@ -11,15 +11,6 @@ import webencodings
 
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = [
-    "MAX_SAVED_BYTES",
-    "MAX_TEXT_BYTES",
-    "NotText",
-    "decode_chunks",
-    "open_text",
-    "read_text_file",
-]
-
 MAX_TEXT_BYTES = 16 * 1024**2
 """The limit on a file that is read whole, such as a prompt, a schema or settings."""
 

@@ -22,9 +22,6 @@ from agentraft_ray._util.running_step import assigned, starts_shared_threads
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray._util.tracebacks import describe_exception
 
-__all__ = ["ThreadPool"]
-
-
 _IDLE_TIMEOUT_S = 5.0
 
 

@@ -6,8 +6,6 @@ import math
 import threading
 import time
 
-__all__ = ["ThrottledWarning", "warn_once"]
-
 _log = logging.getLogger("agentraft_ray")
 _INTERVAL_S = 60.0
 _warning = threading.RLock()

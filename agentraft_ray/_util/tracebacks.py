@@ -13,18 +13,6 @@ from typing import Any, NamedTuple
 
 from agentraft_ray._util.echoed_keys import find_keys, mask_keys
 
-__all__ = [
-    "CAUSE_SEPARATOR",
-    "at_work",
-    "brief",
-    "chain_of",
-    "describe_exception",
-    "location_of",
-    "masked",
-    "text_of",
-    "without_secrets",
-]
-
 CAUSE_SEPARATOR = "; caused by "  # Stored errors are split at this text, so it must not change.
 MAX_DESCRIPTION_CHARS = 2_000
 MAX_TRACEBACK_CHARS = 2_000

@@ -17,8 +17,6 @@ import re
 import unicodedata
 from collections.abc import Callable, Iterable
 
-__all__ = ["LINE_MARK", "Fence", "format_code_point", "mark_untrusted", "replace_hidden", "visible"]
-
 LINE_MARK = "| "
 
 _BREAKS = frozenset("\r\v\f\x1c\x1d\x1e\x85\u2028\u2029")

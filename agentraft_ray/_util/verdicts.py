@@ -17,20 +17,6 @@ from agentraft_ray.taxonomy import (
     score_of,
 )
 
-__all__ = [
-    "COULD_NOT_RUN",
-    "DOUBT",
-    "RULES",
-    "describe_findings",
-    "finding_for_model",
-    "finding_id",
-    "join_remarks",
-    "merge_verdicts",
-    "plain_answer",
-    "plain_name",
-    "with_findings",
-]
-
 COULD_NOT_RUN = "could not run"
 DOUBT = "doubt"
 """The kind of finding of a rejection or abstention that is not retryable."""

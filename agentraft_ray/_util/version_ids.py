@@ -6,8 +6,6 @@ before such a stage was added are therefore not stale.
 
 import re
 
-__all__ = ["covers", "extension_of", "with_code", "without_code"]
-
 _EXTENSION = re.compile(r"~[0-9a-f]+")
 _CODE = re.compile(r"@[0-9a-f]*")
 

@@ -16,8 +16,6 @@ import shutil
 import signal
 import sys
 
-__all__: list[str] = []
-
 _POLL_S = 0.5
 
 

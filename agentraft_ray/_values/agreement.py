@@ -15,8 +15,6 @@ from agentraft_ray._values.comparison import canonical_bytes
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.shapes import Shape
 
-__all__ = ["ANY_ORDER", "BLANK", "ComparedValue", "Comparer", "FieldKeys", "Key", "compares_fields"]
-
 Key = Callable[[Any, Any], object]
 
 _encode = msgspec.msgpack.Encoder().encode

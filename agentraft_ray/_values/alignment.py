@@ -6,8 +6,6 @@ from collections.abc import Iterator, Sequence
 
 from agentraft_ray._values.agreement import ComparedValue
 
-__all__ = ["align"]
-
 Row = dict[int, ComparedValue]
 """The versions of one record, by the number of their list."""
 

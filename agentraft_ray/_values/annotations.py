@@ -24,28 +24,6 @@ from agentraft_ray._util.signatures import (
 from agentraft_ray._values.instances import family_of, is_data_class
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = [
-    "UNIONS",
-    "alias_value",
-    "bare",
-    "classes_within",
-    "complete_classes",
-    "evaluate_deferred",
-    "field_types",
-    "has_pydantic_rules",
-    "is_field_info",
-    "is_routine",
-    "is_typed_dict",
-    "namespace_of",
-    "parameter_types",
-    "parts_of",
-    "rebuild_model",
-    "required_keys",
-    "return_type",
-    "unwrap_annotation",
-    "with_types",
-]
-
 UNIONS = (typing.Union, types.UnionType)
 _TRANSPARENT = (typing.Annotated, typing.Final, typing.Required, typing.NotRequired)
 _UNKNOWN = Any

@@ -20,20 +20,6 @@ from agentraft_ray._values.exact_json import exact_json
 from agentraft_ray._values.shapes import Shape
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = [
-    "NOTATIONS",
-    "STANDARD",
-    "UNDECIDED",
-    "AmbiguousCell",
-    "Cell",
-    "InvalidCell",
-    "Notation",
-    "NotationName",
-    "column_notation",
-    "is_retyped",
-    "read_cell",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class Notation:

@@ -11,17 +11,6 @@ from typing import Any
 
 from agentraft_ray._values.content import fields_of
 
-__all__ = [
-    "ClassNames",
-    "are_classes",
-    "class_of",
-    "find_similar_classes",
-    "fold_text",
-    "fold_words",
-    "list_schema_classes",
-    "value_at",
-]
-
 _WORD = re.compile(r"(?P<digit>\d ?)?(?P<word>[^\W\d_]+)")
 _LONG_WORD = re.compile(r"[^\W\d_]{3}")
 _MAX_SYMBOL_LETTERS = 5  # A longer word with mixed case is a name, such as "McDonald".

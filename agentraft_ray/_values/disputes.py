@@ -12,8 +12,6 @@ from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._values.shapes import UNKNOWN, Shape, kind_of
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["Choice", "Dispute", "Draft", "Reading", "items_of", "path_text"]
-
 _REMOVED = object()
 
 

@@ -7,8 +7,6 @@ from enum import Enum
 
 from agentraft_ray._values.content import leaves
 
-__all__ = ["describe_enums_in", "describe_members"]
-
 
 def describe_members(members: Iterable[object]) -> str:
     """Return the value and name of each enum member, or "" if all values spell their names.

@@ -7,8 +7,6 @@ from decimal import Decimal
 
 import msgspec
 
-__all__ = ["exact_json"]
-
 
 def exact_json(text: str) -> object:
     """Parse JSON, or raise `msgspec.DecodeError` if it is invalid or a part would be lost."""

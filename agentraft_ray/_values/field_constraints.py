@@ -14,8 +14,6 @@ from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.instances import FailedCheck, TypeMismatch, is_from_sdk
 from agentraft_ray._values.validation import BOUNDS, declared_checks
 
-__all__ = ["check_constraints"]
-
 _CONSTRAINTS = (*BOUNDS, "max_digits", "decimal_places", "allow_inf_nan")
 
 

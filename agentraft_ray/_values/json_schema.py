@@ -3,8 +3,6 @@
 from collections.abc import Mapping
 from typing import Any
 
-__all__ = ["Schema", "resolve_reference"]
-
 Schema = Mapping[str, Any]
 
 

@@ -15,17 +15,6 @@ from agentraft_ray._util.tracebacks import without_secrets
 from agentraft_ray._util.untrusted_text import replace_hidden
 from agentraft_ray._values.content import leaves, render
 
-__all__ = [
-    "MASK",
-    "MAX_QUOTED_CHARS",
-    "escape_path",
-    "evidence_line",
-    "listing",
-    "offending_values",
-    "quote_value",
-    "quoted_leaves",
-]
-
 MAX_QUOTED_CHARS = 80
 MASK = "[secret]"
 

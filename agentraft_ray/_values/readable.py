@@ -10,8 +10,6 @@ from pathlib import PurePath
 from typing import Any
 from uuid import UUID
 
-__all__ = ["as_json", "readable"]
-
 _MAX_DIGITS = 30  # A larger or smaller number keeps its exponent.
 
 

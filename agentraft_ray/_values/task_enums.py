@@ -15,8 +15,6 @@ from pathlib import Path
 from agentraft_ray._values.instances import TypeMismatch
 from agentraft_ray._values.output_type import class_at
 
-__all__ = ["TaskEnums"]
-
 _MAIN = ("__main__", "__mp_main__")
 _MAX_VISITED = 300_000  # The objects that `_find_nearest` may visit, in about 0.1 seconds.
 

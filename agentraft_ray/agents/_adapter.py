@@ -13,13 +13,6 @@ from agentraft_ray._util.signatures import declare_return_type
 from agentraft_ray._values.content import fields_of
 from agentraft_ray.pipeline import StepContext, StepFunction, SyncStepContext
 
-__all__ = [
-    "current_step",
-    "model_settings_of",
-    "step_function",
-]
-
-
 # Some of these can hold credentials.
 _CONNECTION_SETTINGS = frozenset(
     {"extra_args", "extra_headers", "extra_query", "metadata", "retry", "timeout"}

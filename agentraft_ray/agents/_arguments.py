@@ -12,8 +12,6 @@ from typing import Any
 
 from agentraft_ray._values.json_schema import Schema, resolve_reference
 
-__all__ = ["by_name", "normalize_arguments"]
-
 _MAX_DEPTH = 64
 _TYPES = {
     dict: "object",

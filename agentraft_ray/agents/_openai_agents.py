@@ -65,8 +65,6 @@ from agentraft_ray.guard import Guard
 from agentraft_ray.guard._tools import is_local
 from agentraft_ray.pipeline import StepContext, StepFunction
 
-__all__ = ["openai_agents"]
-
 _HOSTED_TOOLS = (
     agents.CodeInterpreterTool,
     agents.FileSearchTool,

@@ -71,8 +71,6 @@ from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import StepContext, StepFunction
 
-__all__ = ["pydantic_ai"]
-
 _Messages = Sequence[ModelMessage]
 _History = _Messages | Callable[[StepContext], _Messages | Awaitable[_Messages]]
 

@@ -63,8 +63,6 @@ from agentraft_ray.errors import EffectNotPerformed, InvalidConfig, NonRetryable
 from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import StepContext, StepFunction
 
-__all__ = ["strands"]
-
 _used_agents: weakref.WeakSet[Agent] = weakref.WeakSet()
 
 

@@ -22,8 +22,6 @@ from agentraft_ray.client import Client
 from agentraft_ray.errors import BatchNotFound, InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import Task
 
-__all__ = ["BatchContext", "read_head"]
-
 
 @dataclass
 class BatchContext:

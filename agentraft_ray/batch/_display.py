@@ -24,8 +24,6 @@ from agentraft_ray.batch._results import (
     describe_cost,
 )
 
-__all__ = ["batch_html", "counting", "default_progress", "leftovers", "progress_text"]
-
 _log = logging.getLogger("agentraft_ray")
 _MAX_CAUSES = 10
 _QUIET_S = 2.0  # Shorter passes over the rows show no progress.

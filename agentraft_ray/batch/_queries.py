@@ -23,15 +23,6 @@ from agentraft_ray.batch._rows.selection import (
 )
 from agentraft_ray.batch._rows.versions import PipelineVersion
 
-__all__ = [
-    "build_report",
-    "build_selection",
-    "compare_with",
-    "count_causes",
-    "list_rows",
-    "select_rows",
-]
-
 
 async def build_selection(
     context: BatchContext,

@@ -10,8 +10,6 @@ from agentraft_ray.batch._rows.outcomes import FINISHED, find_decided_rows, refr
 from agentraft_ray.client import Client
 from agentraft_ray.client._pending_decisions import PendingDecisions
 
-__all__ = ["build_status", "read_status"]
-
 _UNREAD = (
     "Rows remain, and no process is running this batch. Its input was not read to its end, so "
     "run it again with the same input and options."

@@ -6,8 +6,6 @@ pauses, one outage of a bank would turn a whole batch into questions.
 
 from dataclasses import dataclass
 
-__all__ = ["MAX_UNKNOWN_IN_A_ROW", "EffectHealth"]
-
 MAX_UNKNOWN_IN_A_ROW = 3
 _FIRST_PAUSE_S = 1.0
 # The pauses double, because each failed probe is another question.

@@ -7,8 +7,6 @@ from enum import Enum
 from agentraft_ray._util.display import format_count
 from agentraft_ray.errors import CircuitBreakerOpen, InvalidConfig
 
-__all__ = ["BreakerState", "CircuitBreaker"]
-
 
 class BreakerState(str, Enum):
     """The state of a circuit breaker.

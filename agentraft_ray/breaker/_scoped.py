@@ -15,18 +15,6 @@ from agentraft_ray.breaker._plain import BreakerState
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import ProviderLimits
 
-__all__ = [
-    "BreakerPolicy",
-    "Denied",
-    "LocalPermit",
-    "Outcome",
-    "Permit",
-    "ScopeStatus",
-    "ScopedBreakers",
-    "provider_policy",
-    "step_policy",
-]
-
 _PROBE_TTL_IN_CALLS = 1.5  # A probe's permit must outlive its request to the provider.
 
 Outcome = Literal[

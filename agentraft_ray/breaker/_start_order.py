@@ -13,8 +13,6 @@ from enum import IntEnum
 
 import msgspec
 
-__all__ = ["WINDOW", "Mark", "StartOrder"]
-
 WINDOW = 60
 _MAX_PASSED = 2
 # A few slow runs must not delay the decision, so this many open runs count as one that passed.

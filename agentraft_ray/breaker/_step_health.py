@@ -5,8 +5,6 @@ from dataclasses import dataclass, field
 from agentraft_ray.breaker._scoped import BreakerPolicy, LocalPermit
 from agentraft_ray.breaker._start_order import Mark, StartOrder
 
-__all__ = ["StepHealth"]
-
 _MARKS = {
     "success": Mark.PASSED,
     "exhausted": Mark.FAILED,

@@ -4,8 +4,6 @@ import os
 from io import BufferedReader
 from pathlib import Path
 
-__all__ = ["truncate_incomplete"]
-
 
 def truncate_incomplete(directory: Path) -> int:
     """Truncate a stopped server's append-only file to its last complete transaction.

@@ -4,8 +4,6 @@ from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import Limits
 
-__all__ = ["DefaultStore", "StoreNotChosen"]
-
 
 class StoreNotChosen(InvalidConfig):
     """The error for an effect that a restarted program would repeat."""

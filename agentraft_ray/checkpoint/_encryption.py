@@ -25,7 +25,6 @@ from agentraft_ray.errors import InvalidConfig, LogCorrupted
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-__all__ = ["Cipher", "EncryptingCipher", "NoCipher"]
 
 KEY_VARIABLE = "AGENTRAFT_ENCRYPTION_KEY"
 

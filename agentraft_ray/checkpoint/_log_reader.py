@@ -10,8 +10,6 @@ from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint.base import Checkpoint
 from agentraft_ray.events import verdict_of
 
-__all__ = ["MAX_READ_RECORDS", "read_blob", "read_checkpoints", "read_records"]
-
 MAX_READ_RECORDS = 5_000
 """The number of records in one request to the store."""
 

@@ -13,8 +13,6 @@ from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore
 from agentraft_ray.errors import OutputNotEncodable
 
-__all__ = ["LoggedCheckpointStore"]
-
 _CHECKPOINT = b"checkpoint"
 
 

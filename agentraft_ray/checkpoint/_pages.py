@@ -12,16 +12,6 @@ another slot. Neither do batches below one page, so that short programs do not i
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol, Self
 
-__all__ = [
-    "PAGE_ROWS",
-    "PAGE_SWEEP",
-    "ErasedEntry",
-    "OpenRows",
-    "PageId",
-    "PageStore",
-    "SealTotals",
-]
-
 PAGE_ROWS = 1_024
 PAGE_SWEEP = "page:"  # The prefix of a page's name in the schedule of sweeps.
 

@@ -4,8 +4,6 @@ from typing import NamedTuple
 
 from agentraft_ray.limits import MAX_RETENTION_S
 
-__all__ = ["LONGEST", "OWN_ROW", "RETENTION_FIELD", "Lifetime", "Retention"]
-
 RETENTION_FIELD = "retention"
 """The unencrypted field of a batch's table that has its `Retention`."""
 

@@ -48,31 +48,6 @@ from agentraft_ray.errors import (
     StoreError,
 )
 
-__all__ = [
-    "MAX_QUEUE_ENTRIES",
-    "Admission",
-    "AnswerKind",
-    "AppendAnswer",
-    "AppendEntry",
-    "ArchivePointer",
-    "ArchiveReport",
-    "Command",
-    "NewRun",
-    "PruneReport",
-    "RunBrief",
-    "RunMeta",
-    "RunPart",
-    "RunPlace",
-    "RunStatus",
-    "RunStore",
-    "ServerMemory",
-    "StoreMemory",
-    "appended",
-    "check_entries",
-    "in_round_trips",
-    "revoked_lease_error",
-]
-
 MAX_INBOX = 1_000  # The maximum number of unread commands for one run.
 MAX_DOCUMENT_BYTES = 1024 * 1024  # The limit for a breaker snapshot or a pipeline definition.
 _ENCRYPTED = "sealed:"  # The name prefix of encrypted documents.

@@ -3,16 +3,6 @@
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-__all__ = [
-    "BATCH_BUDGET_PREFIX",
-    "BATCH_TABLE_PREFIX",
-    "DOCUMENT_TABLE",
-    "JOURNAL",
-    "VERSION",
-    "TableChange",
-    "TableReply",
-]
-
 BATCH_TABLE_PREFIX = "batch."
 DOCUMENT_TABLE = "documents"
 BATCH_BUDGET_PREFIX = "batch-budget."

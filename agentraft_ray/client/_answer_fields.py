@@ -16,8 +16,6 @@ from agentraft_ray._values.instances import json_value
 from agentraft_ray._values.json_schema import Schema, resolve_reference
 from agentraft_ray._values.shapes import Shape, shape_of_schema
 
-__all__ = ["AnswerFields"]
-
 _MAX_DEPTH = 5  # It also ends recursive types.
 _FORMATS = {"date": "date", "date-time": "datetime", "time": "time", "decimal": "decimal"}
 

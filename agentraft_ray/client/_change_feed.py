@@ -19,8 +19,6 @@ from agentraft_ray.checkpoint._run_store import RunMeta, RunPart, RunPlace
 from agentraft_ray.client._summaries import live_metas, status_of
 from agentraft_ray.errors import StoreError
 
-__all__ = ["Change", "ChangeFeed", "FeedUpdate"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _UNFINISHED = frozenset({"running", "waiting"})

@@ -96,8 +96,6 @@ from agentraft_ray.limits import Budget, Limits
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.calibration import LabelledCase
 
-__all__ = ["Client"]
-
 _MAX_CACHED_FOLDS = 64
 _ANY = RunFilter()
 

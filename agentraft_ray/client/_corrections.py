@@ -16,8 +16,6 @@ from agentraft_ray._core.protocol.state.run_state import RunState
 from agentraft_ray._core.protocol.state.waits import OpenWait
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
-__all__ = ["NO_PIPELINE", "checked_edit", "correction", "edit_in_type", "refusals_of_failed_step"]
-
 NO_PIPELINE = (
     "This process cannot load the pipeline, which has the result's type. Call Coordinator.correct "
     "in its program, or move the pipeline to an importable module."

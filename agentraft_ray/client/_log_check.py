@@ -40,8 +40,6 @@ from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client._subscriptions import FIRST_READ_RECORDS, next_read_size, require_run
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted
 
-__all__ = ["AuditReport", "audit", "audit_file", "export"]
-
 _MAX_PROBLEMS = 100
 
 Blob = Callable[[Payload], Awaitable[bytes | None]]

@@ -15,15 +15,6 @@ from agentraft_ray._providers.jobs import JobApi, JobClients
 from agentraft_ray._providers.registry import server_address
 from agentraft_ray._util.display import format_count
 
-__all__ = [
-    "CANCEL_TIMEOUT_S",
-    "config_for",
-    "copies_in_jobs",
-    "discard_jobs",
-    "name_of",
-    "stored_url",
-]
-
 _log = logging.getLogger("agentraft_ray")
 
 CANCEL_TIMEOUT_S = 20.0

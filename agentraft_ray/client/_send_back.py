@@ -20,8 +20,6 @@ from agentraft_ray._core.protocol.state.waits import OpenWait, open_waits
 from agentraft_ray.errors import AgentRaftError, RunExpired, RunNotFound
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
 
-__all__ = ["StepOfRun", "check_removed_notes", "earlier_steps", "sending_back"]
-
 _MAX_LISTED_STEPS = 20  # for each run
 
 

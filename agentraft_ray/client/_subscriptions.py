@@ -28,15 +28,6 @@ from agentraft_ray.errors import AgentRaftError, LogRewound, RunExpired, RunNotF
 from agentraft_ray.events import Event
 from agentraft_ray.taxonomy import Cost
 
-__all__ = [
-    "FIRST_READ_RECORDS",
-    "FoldCache",
-    "RunFold",
-    "follow",
-    "next_read_size",
-    "require_run",
-]
-
 FIRST_READ_RECORDS = 64
 """The number of records in the first read of a log, when their size is still unknown."""
 

@@ -33,18 +33,6 @@ from agentraft_ray.errors import (
     StoreUnavailable,
 )
 
-__all__ = [
-    "MAX_PAGE_RUNS",
-    "STATUSES",
-    "RunFilter",
-    "list_page",
-    "listed_runs",
-    "live_metas",
-    "parse_statuses",
-    "read_summaries",
-    "status_of",
-]
-
 _TAIL_RECORDS = (8, 300)  # How many records to read if the last one is not enough.
 _MAX_CONCURRENT_READS = 32
 _MAX_GOAL_CHARS = 300

@@ -16,8 +16,6 @@ from agentraft_ray._core.protocol.state.trace import Trace
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.trace import TracedCall
 
-__all__ = ["Attempts", "read_attempts", "trace_of_attempt"]
-
 
 async def trace_of_attempt(
     logs: RunLogs, run_id: str, step: int, attempt: int | None

@@ -36,18 +36,6 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FREE, CostView
 from agentraft_ray.trace import CallStatus, TracedCall
 
-__all__ = [
-    "AttemptStatus",
-    "AttemptView",
-    "RuleView",
-    "StepRecords",
-    "Transcript",
-    "TranscriptCall",
-    "find_call_status",
-    "order_calls",
-    "transcript",
-]
-
 AttemptStatus = Literal[
     "pending", "running", "waiting", "committed", "rejected", "failed", "rolled_back", "stopped"
 ]

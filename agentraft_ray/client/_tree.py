@@ -35,8 +35,6 @@ from agentraft_ray.client._transcripts import (
 from agentraft_ray.taxonomy import FREE, Cost, CostView
 from agentraft_ray.trace import TraceKind
 
-__all__ = ["RunTree", "TreeNode", "read_tree"]
-
 _MAX_STEPS = 100
 _MAX_CALLS = 5_000
 _MAX_SUMMARY_CHARS = 120

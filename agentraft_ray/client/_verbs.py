@@ -14,8 +14,6 @@ from agentraft_ray.client._decisions import Decision
 from agentraft_ray.client._views import WaitView
 from agentraft_ray.errors import WaitEnded
 
-__all__ = ["DecisionVerbs", "Send"]
-
 
 class _Client(Protocol):
     async def waits(self, run_id: str) -> list[WaitView]: ...

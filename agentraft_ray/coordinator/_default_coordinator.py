@@ -12,8 +12,6 @@ from agentraft_ray.batch._batch import Batch
 from agentraft_ray.checkpoint._default_store import DefaultStore
 from agentraft_ray.coordinator._coordinator import Coordinator
 
-__all__ = ["DefaultCoordinator"]
-
 
 def _in_store_of_run[Method: Callable[..., Any]](method: Method) -> Method:
     """Let a method of `Coordinator` use the store that has the run in its first argument."""

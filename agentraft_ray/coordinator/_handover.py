@@ -17,8 +17,6 @@ from agentraft_ray._util.event_loop import run_sync_loop
 from agentraft_ray._util.retries import retry
 from agentraft_ray.errors import StoreError
 
-__all__ = ["Handover", "close_all"]
-
 _POLL_S = 0.25
 # A script whose only loop has ended exits within this many polls, and must not start work again.
 _STOPPED_POLLS = 3

@@ -61,8 +61,6 @@ from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget
 from agentraft_ray.telemetry._tracing import current_trace
 
-__all__ = ["LocalConnection"]
-
 _log = logging.getLogger("agentraft_ray")
 
 

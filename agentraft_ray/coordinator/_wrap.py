@@ -66,14 +66,6 @@ from agentraft_ray.verifier.tiered import ImplicitVerifier, TieredVerifier
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
 
-__all__ = [
-    "ClusterPort",
-    "create_coordinator",
-    "default_verifier",
-    "pipeline_factory",
-    "warn_about_missing",
-    "wrap",
-]
 
 _log = logging.getLogger("agentraft_ray")
 

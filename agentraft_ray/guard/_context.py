@@ -21,8 +21,6 @@ from agentraft_ray.guard._user_text import human_texts, task_texts
 from agentraft_ray.pipeline import Task
 from agentraft_ray.trace import TracedCall
 
-__all__ = ["GuardTrace", "Read", "ReadLog", "SyncGuardTrace"]
-
 
 class Read(NamedTuple):
     """A function call requested through `GuardTrace.read`.

@@ -39,9 +39,6 @@ from agentraft_ray.verifier._base import Verifier, VerifyInput
 from agentraft_ray.verifier._calling import ask, flaw_of
 from agentraft_ray.verifier._combined import verdict_timeout_s
 
-__all__ = ["DeclaredEffect", "Guard", "RuleOutcome", "RuleVerdict", "blocked_error", "effect_of"]
-
-
 RuleOutcome = Literal["pass", "block", "error", "abstain", "unavailable"]
 
 _TRACE_PARAMETERS = frozenset({"trace", "_trace", "_"})

@@ -13,20 +13,6 @@ from agentraft_ray._util.signatures import read_signature
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = [
-    "ToolInfo",
-    "bind_arguments",
-    "bind_to",
-    "describe_schema",
-    "describe_tool",
-    "function_of",
-    "functions_of",
-    "is_local",
-    "name_of",
-    "snapshot",
-    "traced_name",
-]
-
 # The attributes used by OpenAI Agents, Strands, LangChain or PydanticAI, and plain functions.
 _NAME_ATTRIBUTES = ("qualified_name", "tool_name", "name", "__name__")
 _FUNCTION_ATTRIBUTES = ("coroutine", "func", "function", "__wrapped__")

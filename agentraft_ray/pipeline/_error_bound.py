@@ -15,8 +15,6 @@ from agentraft_ray._util.text_files import MAX_SAVED_BYTES, read_text_file
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerificationResult, score_of
 
-__all__ = ["ErrorBound", "score_objection"]
-
 
 def score_objection(score: float, threshold: float | None) -> str:
     """Return the reason why a threshold stops a passed output, or "".

@@ -15,19 +15,6 @@ if TYPE_CHECKING:
     from agentraft_ray._core.protocol.data.values import Watch
     from agentraft_ray._serving.settings import EngineSettings
 
-__all__ = [
-    "CANDIDATES_IN_VOTE",
-    "OPENAI_DECISIONS",
-    "SPOT_CHECK_SHARE",
-    "SYSTEM_ONE",
-    "TRAINED",
-    "OpenedStage",
-    "Prompt",
-    "PromptFunction",
-    "PromptText",
-    "may_abstain",
-    "prompt_in",
-]
 
 CANDIDATES_IN_VOTE = (
     "candidates= must not be combined with a Vote or a list of models, because a vote draws its "

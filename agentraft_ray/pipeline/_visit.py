@@ -6,17 +6,6 @@ import msgspec
 
 from agentraft_ray.pipeline._task import Task
 
-__all__ = [
-    "FOLDER",
-    "MIN_QUOTED_CHARS",
-    "OUTCOME_CALLS",
-    "STATE",
-    "NodeTask",
-    "Visit",
-    "attach_node_task",
-    "find_node_task",
-]
-
 STATE = "state"
 """The input of a node's task that holds the node's own input."""
 

@@ -23,8 +23,6 @@ from agentraft_ray.serve._routes import HeavySlot, Operator, Reader, RunPath, Se
 from agentraft_ray.serve._schemas import FormAnswers, RunId, problems
 from agentraft_ray.serve._services import Services
 
-__all__ = ["BatchName", "Session", "audit_router", "correction_obstacle", "truncate"]
-
 _MAX_CHARS = 200_000
 
 audit_router = APIRouter(

@@ -26,22 +26,6 @@ from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.serve._schemas import Refusal
 
-__all__ = [
-    "SCOPES",
-    "VISITOR",
-    "Approval",
-    "Approvers",
-    "Principal",
-    "Scope",
-    "Tokens",
-    "check_may_mark_undone",
-    "check_pipeline_access",
-    "check_scope",
-    "decide",
-    "new_token",
-    "read_tokens",
-]
-
 Scope = Literal["read", "submit", "operate", "overrule"]
 SCOPES: tuple[Scope, ...] = get_args(Scope)
 

@@ -39,17 +39,6 @@ from agentraft_ray.client._accepted import Offer
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
 from agentraft_ray.serve._form import format_value
 
-__all__ = [
-    "BatchPages",
-    "CauseGroup",
-    "CausePage",
-    "CoursePage",
-    "RowPage",
-    "RowSort",
-    "RowView",
-    "preview",
-]
-
 RowSort = Literal["position", "id", "status", "attempts", "cost", "seconds"]
 
 _MAX_CAUSES = 50

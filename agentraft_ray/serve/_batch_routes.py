@@ -37,8 +37,6 @@ from agentraft_ray.serve._routes import (
 from agentraft_ray.serve._schemas import Refusal, WaitId, problems
 from agentraft_ray.serve._services import Services
 
-__all__ = ["batch_router", "private_folder"]
-
 _MAX_POSITION = 10_000_000_000
 _MAX_ROWS = 200  # The maximum number of rows in one page, and in one action request.
 _MAX_CAUSE_CHARS = 1_000

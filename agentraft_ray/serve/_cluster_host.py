@@ -24,8 +24,6 @@ from agentraft_ray.serve._services import (
 )
 from agentraft_ray.serve.settings import ServeSettings
 
-__all__ = ["ClusterHost", "cluster_services"]
-
 
 class ClusterHost(Host):
     """A `Host` that executes runs on a cluster, where they continue after `close`."""

@@ -26,8 +26,6 @@ from agentraft_ray.serve._form import Form, FormField, build_context, build_fiel
 from agentraft_ray.serve._routes import HeavySlot, Operator, Reader, Serving
 from agentraft_ray.serve._schemas import problems
 
-__all__ = ["comparison_router"]
-
 Change = Literal["broken", "repaired", "neutral", "unlabelled"]
 
 _MAX_ROWS = 200

@@ -22,9 +22,6 @@ from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.serve._form import format_value, spell_out
 from agentraft_ray.serve._schemas import Meaning
 
-__all__ = ["FieldProblem", "FormCheck", "check_answer", "check_output", "place_problems"]
-
-
 _REQUIRED = "Enter a value."
 _WHICH = "Which do you mean?"
 _JSON_EXAMPLES = {

@@ -12,8 +12,6 @@ from agentraft_ray.serve._auth import VISITOR, Principal, Tokens
 from agentraft_ray.serve._schemas import PROBLEM_JSON, Refusal, encode_problem
 from agentraft_ray.serve.settings import ServeSettings, is_loopback
 
-__all__ = ["RequestGuard", "RequestSlots", "Shares"]
-
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]

@@ -29,8 +29,6 @@ from agentraft_ray.serve.settings import (
     with_token,
 )
 
-__all__ = ["deployment", "run"]
-
 _APPLICATION = "agentraft"
 # The concurrent requests of a replica, besides event streams. A stream over its limit must still
 # reach the replica to be rejected.

@@ -60,8 +60,6 @@ from agentraft_ray.serve._routes import (
 from agentraft_ray.serve._schemas import Done, EffectNames, FormAnswers, RemovedNotes, problems
 from agentraft_ray.serve._services import Services
 
-__all__ = ["review_router"]
-
 _TEXT_CHARS = 65_536
 # The additions to a question that are meant for readers without a form.
 _QUESTION = re.compile(

@@ -64,21 +64,6 @@ from agentraft_ray.serve._schemas import (
 from agentraft_ray.serve._services import BreakerView, Services
 from agentraft_ray.serve._shown_runs import ShownList, ShownRun, show_list, show_run
 
-__all__ = [
-    "Decider",
-    "HeavySlot",
-    "IdempotencyKey",
-    "Operator",
-    "Reader",
-    "RunPath",
-    "Serving",
-    "deliver",
-    "key_id",
-    "run_router",
-    "store_router",
-    "stream_router",
-]
-
 _HEARTBEAT_S = 15.0  # Keeps proxies from closing an idle event stream.
 
 # Only for the OpenAPI document. `RequestGuard` checks the token.

@@ -32,29 +32,6 @@ from agentraft_ray.errors import (
     WaitEnded,
 )
 
-__all__ = [
-    "PROBLEM_JSON",
-    "Accepted",
-    "AnswerRequest",
-    "Done",
-    "EffectNames",
-    "Forked",
-    "Forking",
-    "FormAnswers",
-    "PipelineView",
-    "Problem",
-    "Refusal",
-    "Retrying",
-    "RunId",
-    "StepDecision",
-    "Submission",
-    "WaitId",
-    "Whoami",
-    "build_problem",
-    "encode_problem",
-    "problems",
-]
-
 PROBLEM_JSON = "application/problem+json"
 
 _KINDS: tuple[tuple[type[AgentRaftError], int, str], ...] = (

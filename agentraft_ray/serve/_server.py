@@ -24,8 +24,6 @@ from agentraft_ray.serve._services import Opening, Services
 from agentraft_ray.serve.app import create_app
 from agentraft_ray.serve.settings import ServeSettings, with_token
 
-__all__ = ["ListenAddress", "listening", "run"]
-
 _DRAIN_S = 10
 _BACKLOG = 2_048
 _POLL_S = 0.01

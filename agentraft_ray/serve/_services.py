@@ -48,16 +48,6 @@ from agentraft_ray.serve._guard import RequestSlots, Shares
 from agentraft_ray.serve.settings import ServeSettings
 from agentraft_ray.telemetry._tracing import current_trace
 
-__all__ = [
-    "BreakerView",
-    "Host",
-    "LocalHost",
-    "Opening",
-    "Services",
-    "breaker_views",
-    "local_services",
-]
-
 _MAX_HEAVY_REQUESTS = 4  # Concurrent requests that read a whole log or a large output.
 _DECISIONS_POLL_S = 0.5
 _SHUTDOWN_S = 10.0  # The time for decided runs to finish, after the last undo period.

@@ -16,8 +16,6 @@ from agentraft_ray.client import Client, RunSummary, RunView
 from agentraft_ray.client._summaries import live_metas
 from agentraft_ray.errors import BatchNotFound
 
-__all__ = ["ShownList", "ShownRun", "show_list", "show_run"]
-
 type ShownStatus = RunStatusName | Literal["sent_back", "interrupted"]
 
 # The start of this message is the same for most failed runs, and would fill a list's column.

@@ -13,8 +13,6 @@ from typing import Any
 
 from agentraft_ray._util.running_step import running_step
 
-__all__ = ["FIELDS", "JsonFormatter"]
-
 FIELDS = ("run_id", "step", "attempt", "actor")
 """The keys of `extra` that are copied to a log line. `step` is the step's name."""
 

@@ -25,19 +25,6 @@ from agentraft_ray._core.protocol.state.run_state import RunState
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import Cost, VerificationResult
 
-__all__ = [
-    "METRICS",
-    "Distribution",
-    "Meter",
-    "Metric",
-    "PipelineCounter",
-    "collect",
-    "collecting",
-    "counter_of",
-    "exported_names",
-    "stop_collecting",
-]
-
 Kind = Literal["counter", "gauge", "histogram"]
 
 _SECONDS: Final = (

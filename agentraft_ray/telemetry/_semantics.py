@@ -10,8 +10,6 @@ No span contains user or model text, such as a goal, input, output, hint, reason
 import re
 from typing import Final
 
-__all__ = ["provider_and_model"]
-
 INSTRUMENTATION: Final = "agentraft_ray"
 """The name of the tracer."""
 

@@ -27,14 +27,6 @@ if TYPE_CHECKING:
     from opentelemetry.context import Context
     from opentelemetry.trace import Link, Span, SpanContext, Tracer
 
-__all__ = [
-    "RunTrace",
-    "current_trace",
-    "span_context_of",
-    "start_run_trace",
-    "trace_text",
-    "tracing",
-]
 
 _TRACEPARENT = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(?:,(.*))?")
 _MAX_TEXT_CHARS = 600  # A tracestate may have up to 512 characters.

@@ -17,8 +17,6 @@ from typing import Any, NamedTuple
 from agentraft_ray.limits import Price
 from agentraft_ray.testing._wire_formats import ProviderRequest, Reply
 
-__all__ = ["Bill", "Charge"]
-
 _CHARS_PER_TOKEN = 4
 # The shortest start that the newest models cache. Gemini's automatic cache is not imitated.
 _MIN_TOKENS = {"anthropic": 512, "bedrock": 512, "openai": 1_024}

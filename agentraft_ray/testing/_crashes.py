@@ -11,8 +11,6 @@ from agentraft_ray.checkpoint._encryption import NoCipher
 from agentraft_ray.checkpoint._run_store import AnswerKind, AppendAnswer, AppendEntry
 from agentraft_ray.errors import InvalidConfig, StoreError
 
-__all__ = ["CrashingHost", "MakeCoordinator", "Reviewer", "run_answering"]
-
 MakeCoordinator = Callable[[InMemoryCheckpointStore], Coordinator]
 """A function that builds the pipeline and returns `wrap(pipeline, store=store, ...)`."""
 

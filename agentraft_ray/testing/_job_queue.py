@@ -10,8 +10,6 @@ from typing import Any, Literal, NamedTuple
 
 from agentraft_ray.testing._wire_formats import ProviderRequest, Reply, parse_request
 
-__all__ = ["JobQueue", "JobResult", "ScriptedJob", "StoredFile"]
-
 _Answer = Callable[[ProviderRequest], Awaitable[Reply]]
 _State = Literal["running", "completed", "expired", "cancelled", "refused"]
 _PATHS = {"openai": "/v1/chat/completions", "anthropic": "/v1/messages"}

@@ -3,8 +3,6 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-__all__ = ["Probabilities", "openai_answers", "system_one_answers"]
-
 Probabilities = Sequence[float | Mapping[Any, float] | None]
 """The type of `Reply.probabilities`."""
 

@@ -16,8 +16,6 @@ from agentraft_ray._providers.registry import OPENAI_DECISIONS, SYSTEM_ONE
 from agentraft_ray.testing import _wire_decisions as decisions
 from agentraft_ray.testing import _wire_streams as streams
 
-__all__ = ["ProviderRequest", "Reply", "WireFormat", "error_body", "parse_request"]
-
 
 @dataclass(frozen=True)
 class ProviderRequest:

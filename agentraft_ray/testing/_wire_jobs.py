@@ -13,8 +13,6 @@ from urllib.parse import parse_qsl
 from agentraft_ray.testing._job_queue import JobQueue, JobResult, ScriptedJob, StoredFile
 from agentraft_ray.testing._wire_formats import Reply, error_body
 
-__all__ = ["serve_jobs"]
-
 _DAY_S = 86_400
 _PAGE_SIZE = 20
 _ANTHROPIC = "/v1/messages/batches"

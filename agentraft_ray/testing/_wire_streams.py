@@ -6,8 +6,6 @@ from typing import Any, NamedTuple
 
 from agentraft_ray._providers.hooks.event_streams import ServerSentEvents, aws_message
 
-__all__ = ["ANTHROPIC", "CHAT", "CONVERSE", "GEMINI", "RESPONSES", "StreamFormat", "json_text"]
-
 Json = dict[str, Any]
 
 

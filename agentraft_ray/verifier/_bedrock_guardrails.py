@@ -54,8 +54,6 @@ from agentraft_ray.verifier._prompt import compact
 from agentraft_ray.verifier._spending import Spending
 from agentraft_ray.verifier.grounding._verifier import given_to
 
-__all__ = ["BedrockGuardrailsVerifier"]
-
 # US dollars per 1,000 text units in us-east-1, December 2026. Automated reasoning is also billed
 # per policy, so it has no default.
 _LIST_PRICES = {

@@ -17,8 +17,6 @@ from agentraft_ray._util.running_step import assigned, has_event_loop
 from agentraft_ray.errors import BudgetExhausted
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 
-__all__ = ["CheckMeter", "without_check_meter"]
-
 
 class _Spending(Protocol):
     @property

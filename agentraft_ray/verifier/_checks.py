@@ -8,8 +8,6 @@ from agentraft_ray.verifier._combined import CombinedVerifier
 from agentraft_ray.verifier._named_call import NamedCall
 from agentraft_ray.verifier.callable import CallableVerifier
 
-__all__ = ["FunctionCheck", "checks_in"]
-
 
 class FunctionCheck(CallableVerifier):
     """A verifier that binds a function's parameters by name, even if none of them is `output`."""

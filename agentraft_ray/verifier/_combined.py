@@ -15,15 +15,6 @@ from agentraft_ray.verifier._base import Verifier, settable
 if TYPE_CHECKING:
     from agentraft_ray._serving.settings import EngineSettings
 
-__all__ = [
-    "CombinedVerifier",
-    "checks_of",
-    "leaves_of",
-    "may_call_model",
-    "member_id",
-    "members_with",
-    "verdict_timeout_s",
-]
 
 _DEFAULT_TIMEOUT_S = Limits().verifier_timeout_s
 

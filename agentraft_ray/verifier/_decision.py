@@ -48,8 +48,6 @@ from agentraft_ray.verifier._prompt import CLASSES, JudgeSources, decision_state
 from agentraft_ray.verifier._spending import Spending
 from agentraft_ray.verifier._threshold import ThresholdVerifier
 
-__all__ = ["DecisionVerifier"]
-
 _PROMPT_VERSION = "decisions-1"
 _QUESTION = "? "  # It keeps the key of a user's question apart from that of a field.
 _TIME_SHARE = 0.98  # A fault must arrive before the caller's own timeout, which names no cause.

@@ -13,9 +13,6 @@ from agentraft_ray.verifier._selection import SearchIndex
 from agentraft_ray.verifier._terms import CAMEL_CASE, WORD, stem, terms, words
 from agentraft_ray.verifier.grounding._verifier import given_to
 
-__all__ = ["Evidence", "Sentence", "sentences"]
-
-
 _MAX_LINE_CHARS = 500
 _MAX_LABEL_KEYS = 3
 _MAX_FIELD_CHARS = 40

@@ -10,8 +10,6 @@ from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier._base import Verifier, VerifyInput, nonblocking, settable
 from agentraft_ray.verifier._calling import ask
 
-__all__ = ["DeployedVerifiers", "FleetVerifier", "deployed_names", "uses_fleet"]
-
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 _IN_IDENTITY = re.compile(r"(?:^|[(\[= ]|step:)fleet:([A-Za-z0-9_.-]*)")
 

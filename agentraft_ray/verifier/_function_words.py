@@ -3,8 +3,6 @@
 In other languages, every word counts as a content word.
 """
 
-__all__ = ["FUNCTION_WORDS", "LANGUAGE_MARKERS", "NEGATIONS", "REPORTING_WORDS"]
-
 
 def _words(text: str) -> frozenset[str]:
     return frozenset(text.split())

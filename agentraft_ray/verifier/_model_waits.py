@@ -10,8 +10,6 @@ from agentraft_ray.taxonomy import VerdictKind, VerificationResult
 from agentraft_ray.verifier._base import Verifier, VerifyInput
 from agentraft_ray.verifier._calling import ask
 
-__all__ = ["ask_when_ready"]
-
 _TIMEOUT_S = 900.0
 
 

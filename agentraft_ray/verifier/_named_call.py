@@ -10,8 +10,6 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier._base import VerifyInput, with_history_list
 
-__all__ = ["NamedCall"]
-
 _BUILT_IN = ("output", "task", "request")
 # A check that hangs must end before the whole verdict times out, which counts as an outage.
 _TIME_SHARE = 0.9

@@ -8,8 +8,6 @@ from agentraft_ray.pipeline import Task
 from agentraft_ray.pipeline._task import stored_enums
 from agentraft_ray.pipeline._visit import MIN_QUOTED_CHARS, STATE, find_node_task
 
-__all__ = ["list_generated", "mark_generated", "remove_generated"]
-
 _MARK = "written by a model, not a source"
 _GAP = "\N{HORIZONTAL ELLIPSIS}"
 _MAX_DEPTH = 32

@@ -32,23 +32,6 @@ from agentraft_ray.verifier._selection import SelectedTexts, select_evidence
 from agentraft_ray.verifier._trace_sources import messages_of, sources_in, without_draft
 from agentraft_ray.verifier._trace_text import TraceText, trace_text
 
-__all__ = [
-    "CLASSES",
-    "LABELS",
-    "MAX_CONTEXT_CHARS",
-    "PASS",
-    "PROMPT_VERSION",
-    "SYSTEM",
-    "JudgeSources",
-    "PromptContext",
-    "attached_files",
-    "compact",
-    "decision_state",
-    "letter_prompt",
-    "system_prompt",
-    "user_prompt",
-]
-
 PROMPT_VERSION = "6"
 
 _MAX_HISTORY_CHARS = 1_000_000  # Older outputs are not loaded.

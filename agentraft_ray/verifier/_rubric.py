@@ -9,8 +9,6 @@ from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline._placeholders import PLACEHOLDER, names_in, value_of
 from agentraft_ray.verifier._base import VerifyInput, outputs_by_name
 
-__all__ = ["NO_RUBRIC", "Rubric"]
-
 
 class Rubric:
     """The criteria of a pipeline's author.

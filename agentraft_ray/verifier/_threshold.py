@@ -3,8 +3,6 @@
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier._base import Verifier
 
-__all__ = ["DEFAULT_THRESHOLD", "ThresholdVerifier"]
-
 DEFAULT_THRESHOLD = 0.5
 
 

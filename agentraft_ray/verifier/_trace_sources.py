@@ -12,18 +12,6 @@ from agentraft_ray._values.content import leaves, parse_if_json
 from agentraft_ray.taxonomy import REJECTION_NOTICE, REPETITION_NOTICE
 from agentraft_ray.trace import TracedCall
 
-__all__ = [
-    "DOUBTFUL",
-    "MISCALCULATED",
-    "SUSPECT_SENTENCE",
-    "UNKNOWN_NAMES",
-    "UNSUPPORTED",
-    "messages_of",
-    "sources_in",
-    "without_draft",
-    "without_hints",
-]
-
 UNSUPPORTED = "Not in the sources:"
 UNKNOWN_NAMES = "Check these names:"
 DOUBTFUL = "Check these against the sources:"

@@ -14,8 +14,6 @@ from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier._selection import select_evidence
 from agentraft_ray.verifier._trace_sources import messages_of
 
-__all__ = ["TraceText", "trace_text"]
-
 _MIN_VALUE_CHARS = 120
 _MAX_NAME_CHARS = 80
 _MAX_COUNTED_NAMES = 10

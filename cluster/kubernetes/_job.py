@@ -35,7 +35,6 @@ from agentraft_ray.errors import AgentRaftError, BatchNotFound
 if TYPE_CHECKING:
     import aiohttp
 
-__all__ = ["BatchJob", "RayJobs", "ray_jobs", "unfinished_executions"]
 
 _log = logging.getLogger("agentraft_ray")
 

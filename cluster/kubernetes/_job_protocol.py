@@ -11,17 +11,6 @@ from typing import NamedTuple
 
 import msgspec
 
-__all__ = [
-    "FINAL_EXIT_CODE",
-    "TERMINATION_GRACE_S",
-    "JobReport",
-    "ScheduledBatch",
-    "batch_name",
-    "cancel_command",
-    "job_command",
-    "last_report",
-]
-
 FINAL_EXIT_CODE = 4
 """The exit code for a paused batch, and for a batch that must not start.
 

@@ -13,8 +13,6 @@ from uuid import UUID
 
 from agentraft_ray._core.compiler.source_digests import code_objects
 
-__all__ = ["SCALARS", "assigned_names", "bound_values", "plain_constant"]
-
 SCALARS = (str, bytes, int, float)
 _WITH_STABLE_TEXT = (Enum, PurePath, date, time, timedelta, UUID, range)
 

@@ -32,20 +32,6 @@ from agentraft_ray.verifier._combined import CombinedVerifier, leaves_of, member
 from agentraft_ray.verifier.composite import as_verifier, members_of
 from agentraft_ray.verifier.schema import SchemaVerifier
 
-__all__ = [
-    "CONSTRUCTORS",
-    "TYPE_CHECK",
-    "check_distinct",
-    "check_ids",
-    "check_names",
-    "count_judges",
-    "instance_fields",
-    "is_frozen",
-    "judges_identity",
-    "node_check_ids",
-    "step_check_ids",
-]
-
 TYPE_CHECK = "type."  # The start of the id of the validators of an output type.
 _VERDICT_METHODS = ("verify", "verify_now", "second_opinion")
 _POST_INITS = ("__post_init__", "__attrs_post_init__", "model_post_init")

@@ -83,16 +83,6 @@ from agentraft_ray.verifier._combined import may_call_model, verdict_timeout_s
 from agentraft_ray.verifier.callable import CallableVerifier
 from agentraft_ray.verifier.composite import StepVerifier, as_verifier, without
 
-__all__ = [
-    "CompiledPipeline",
-    "HostedPipeline",
-    "HostedStep",
-    "RunSettings",
-    "StepFunction",
-    "compile_pipeline",
-    "plan_of_pipeline",
-]
-
 # A larger output is stored as a blob, and its record holds the digest.
 _MAX_INLINE_BYTES = 64 * 1024
 # If a verifier is unavailable for less than this, the step waits without writing a record.

@@ -12,8 +12,6 @@ from agentraft_ray.verifier._base import Verifier
 from agentraft_ray.verifier._combined import leaves_of
 from agentraft_ray.verifier.composite import as_verifier
 
-__all__ = ["check_independent", "pilot_of"]
-
 
 def pilot_of(pipeline: Pipeline) -> Pipeline | None:
     """Return the pipeline as its author wrote it before adding first stages, or None without any.

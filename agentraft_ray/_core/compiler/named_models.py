@@ -13,8 +13,6 @@ from agentraft_ray.pipeline._prompt import Prompt
 from agentraft_ray.verifier._combined import may_call_model
 from agentraft_ray.verifier.composite import as_verifier
 
-__all__ = ["find_step_with_model"]
-
 # The modules of `llm` and of the functions that turn an agent into a step.
 _MAKERS = ("agentraft_ray._prompts.step", "agentraft_ray.agents.")
 _MAKER_NAMES = ("llm", "langgraph", "openai_agents", "pydantic_ai", "strands")

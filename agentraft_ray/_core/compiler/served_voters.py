@@ -8,8 +8,6 @@ from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import StepContext
 
-__all__ = ["ServedVoters"]
-
 _MAX_SAMPLES = 10_000
 
 

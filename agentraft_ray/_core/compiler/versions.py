@@ -37,18 +37,6 @@ from agentraft_ray.pipeline._prompt import Prompt
 from agentraft_ray.verifier._base import Verifier
 from agentraft_ray.verifier.composite import as_verifier
 
-__all__ = [
-    "StepVersion",
-    "bound_digests",
-    "changed_parts",
-    "child_versions",
-    "code_digests",
-    "runs_code",
-    "short_digest",
-    "step_versions",
-]
-
-
 _MAX_DEPTH = 12  # The depth to which settings are compared. It also ends cycles.
 
 

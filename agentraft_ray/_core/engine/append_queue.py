@@ -11,9 +11,6 @@ from agentraft_ray._core.log.run_log import RunLogs
 from agentraft_ray.checkpoint._run_store import AppendAnswer, AppendEntry
 from agentraft_ray.errors import StoreError
 
-__all__ = ["AppendQueue"]
-
-
 _MAX_IN_FLIGHT = 2
 # While one batch is in flight, a second batch is sent once it has this many appends or has waited
 # this long. Otherwise it is sent when the first batch returns.

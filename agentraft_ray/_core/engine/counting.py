@@ -18,8 +18,6 @@ from agentraft_ray._core.worker.output_keys import stored_key
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray.errors import NonRetryableError
 
-__all__ = ["FieldCounter"]
-
 _MAX_THREADS = 2  # Each busy thread competes with the event loop for the interpreter lock.
 _TIMEOUT_S = 300.0
 

@@ -15,8 +15,6 @@ from agentraft_ray._core.protocol.machine import RunMachine
 from agentraft_ray._core.protocol.state.releases import plan_for_claim
 from agentraft_ray.taxonomy import APPROVAL_NOT_NEEDED, VerificationResult
 
-__all__ = ["may_continue"]
-
 # This verdict takes a run furthest, because a reviewer's value that fails returns to the inbox.
 _PASSED = replace(VerificationResult.ok(), approval=APPROVAL_NOT_NEEDED)
 

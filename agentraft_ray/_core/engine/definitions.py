@@ -16,18 +16,6 @@ from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.pipeline._pipeline import as_declared
 
-__all__ = [
-    "Definition",
-    "DefinitionRecorder",
-    "application_modules",
-    "document_name",
-    "importable_part",
-    "is_ambiguous",
-    "read_definition",
-    "step_modules",
-    "store_definition",
-]
-
 _AMBIGUOUS = ":ambiguous"
 
 

@@ -45,8 +45,6 @@ from agentraft_ray.checkpoint._default_store import DefaultStore, StoreNotChosen
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 
-__all__ = ["LocalExecutor", "LocalPipeline", "LocalRun"]
-
 _MAX_ADVANCED_TOGETHER = 32
 
 

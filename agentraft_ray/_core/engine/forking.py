@@ -79,8 +79,6 @@ from agentraft_ray.errors import (
 from agentraft_ray.taxonomy import FREE
 from agentraft_ray.telemetry._tracing import current_trace, trace_text, tracing
 
-__all__ = ["copy_finished_run", "fork", "replace_expired", "step_identity"]
-
 NOTHING = CostBooked(FREE, 0.0)
 """The record that a fork stores in place of a record that it omits from the original run."""
 

@@ -40,8 +40,6 @@ from agentraft_ray.verifier._folder_changes import verified_folder, with_rejecte
 from agentraft_ray.verifier._spending import RequestPermit, Spending, with_spent_cost
 from agentraft_ray.verifier.composite import ask_all
 
-__all__ = ["RunningVerdict", "judge", "verify_output", "waits_long"]
-
 _APPROVAL_TIMEOUT_S = 10.0
 
 

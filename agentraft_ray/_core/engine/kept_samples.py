@@ -14,8 +14,6 @@ from agentraft_ray._core.protocol.folding.samples import keep_samples
 from agentraft_ray._core.protocol.state.run_state import RunState
 from agentraft_ray.taxonomy import FREE
 
-__all__ = ["copied_samples"]
-
 
 def copied_samples(origin: RunState, records: list[Record], fork: RunState) -> list[Record]:
     """Return the records to append to `fork` for the samples of the votes that it runs again.

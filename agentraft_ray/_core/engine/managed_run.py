@@ -19,18 +19,6 @@ from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.telemetry._tracing import RunTrace
 
-__all__ = [
-    "Follower",
-    "ManagedRun",
-    "PendingRun",
-    "PipelineFinder",
-    "RunReport",
-    "RunRequest",
-    "UnloadedRun",
-    "in_background",
-]
-
-
 in_background = contextvars.ContextVar("agentraft_in_background", default=False)
 """Whether new runs have no caller that waits for them. Child runs inherit it from their parent."""
 

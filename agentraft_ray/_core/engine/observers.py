@@ -32,19 +32,6 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.events import Event, event_of, verdict_of
 
-__all__ = [
-    "EventHook",
-    "EventSequencer",
-    "EventSink",
-    "Mirror",
-    "announcements_of",
-    "describe_resume",
-    "events_after",
-    "logged_events",
-    "parse_event_id",
-    "rewound_before",
-]
-
 _MIRROR_WAIT_S = 5.0  # the time limit for mirroring one append to a user's checkpoint store
 
 

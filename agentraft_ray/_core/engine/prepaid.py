@@ -8,8 +8,6 @@ from agentraft_ray._core.log.stored_value import retry_during_outage
 from agentraft_ray._core.protocol.data.messages import RunStep
 from agentraft_ray._core.protocol.state.run_state import RunState
 
-__all__ = ["with_prepaid_reply"]
-
 
 async def with_prepaid_reply(logs: RunLogs, state: RunState, command: RunStep) -> RunStep:
     """Return a command of a batch's run with its reply, if it is a first request that has one.

@@ -18,8 +18,6 @@ from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.breaker._scoped import BreakerPolicy, provider_policy
 from agentraft_ray.limits import ProviderLimits
 
-__all__ = ["ProcessGuard"]
-
 _MIN_RETRY_S = 0.01
 
 

@@ -27,14 +27,6 @@ from agentraft_ray.checkpoint._run_store import AnswerKind, AppendAnswer, RunMet
 from agentraft_ray.errors import FingerprintMismatch, OutputMismatch, OwnershipLost
 from agentraft_ray.telemetry._tracing import RunTrace
 
-__all__ = [
-    "Recovery",
-    "check_outputs_readable",
-    "choose_pipeline",
-    "find_pipeline",
-    "rewound_record",
-]
-
 _MAX_DETAIL_CHARS = 500
 
 

@@ -87,9 +87,6 @@ from agentraft_ray.verifier._base import VerifyInput, fault
 from agentraft_ray.verifier._calling import attribute_verdict
 from agentraft_ray.verifier._spending import Spending
 
-__all__ = ["ActiveRun", "Executor", "Scheduler", "SchedulerHost", "StoreWork"]
-
-
 _log = logging.getLogger("agentraft_ray")
 
 

@@ -9,8 +9,6 @@ from agentraft_ray._core.protocol.state.answers import stage_name, watch_key
 from agentraft_ray.pipeline._prompt import may_abstain
 from agentraft_ray.taxonomy import FREE, FailureCause
 
-__all__ = ["find_abstention"]
-
 _REASON = "its batch has stopped it, as the batch's warning explains"
 
 

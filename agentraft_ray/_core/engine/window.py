@@ -15,8 +15,6 @@ from agentraft_ray.checkpoint._run_store import RunMeta, RunStore
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.pipeline import Task
 
-__all__ = ["OnWaiting", "RunWait", "RunWindow", "find_undecided_runs", "refusal_result"]
-
 _DEFAULT_CONCURRENCY = 1_000
 # The most runs that may wait for a human before their results are returned early.
 _MAX_WAITING = 1_000

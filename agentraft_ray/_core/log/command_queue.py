@@ -15,8 +15,6 @@ from agentraft_ray._core.log.lease import Owner
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.errors import StoreError
 
-__all__ = ["QueueReader"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _POLLS_PER_SWEEP = 120  # With the default poll interval, this is a sweep every 30 seconds.

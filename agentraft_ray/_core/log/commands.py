@@ -49,26 +49,6 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.limits import Budget
 
-__all__ = [
-    "MAX_ANSWER_CHARS",
-    "MAX_BY_CHARS",
-    "MAX_TEXT_CHARS",
-    "add_parent",
-    "added_parents",
-    "cancel_children",
-    "cancel_command",
-    "cancel_if_abandoned",
-    "command_event",
-    "end_children",
-    "end_unattended",
-    "has_other_parent",
-    "push",
-    "stored_command",
-    "untyped_event",
-    "wake_command",
-    "wake_parent",
-]
-
 _log = logging.getLogger("agentraft_ray")
 
 # This is the same limit as for hints, because a reviewer's note becomes a hint.

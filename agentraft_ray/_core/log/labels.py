@@ -9,8 +9,6 @@ from agentraft_ray._core.protocol.state.run_state import RunState
 from agentraft_ray.checkpoint._encryption import Cipher
 from agentraft_ray.errors import LogCorrupted
 
-__all__ = ["RunLabel", "decode_label", "encode_label", "label_of"]
-
 _MAX_GOAL_CHARS = 1_000
 _NAME = b"label"
 

@@ -12,8 +12,6 @@ import uuid
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.errors import OwnershipLost, StoreError
 
-__all__ = ["Owner"]
-
 _log = logging.getLogger("agentraft_ray")
 
 

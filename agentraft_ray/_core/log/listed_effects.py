@@ -16,15 +16,6 @@ from agentraft_ray._util.identity import child_record_id
 from agentraft_ray._values.readable import readable
 from agentraft_ray.errors import RunExpired, RunNotFound
 
-__all__ = [
-    "abandoned_effects",
-    "dropped_effects",
-    "outermost",
-    "read_listed",
-    "shown_arguments",
-    "to_listed_effect",
-]
-
 _MAX_VALUE_CHARS = 2_000
 
 

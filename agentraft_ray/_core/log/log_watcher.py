@@ -12,8 +12,6 @@ from typing import NamedTuple
 from agentraft_ray.checkpoint._run_store import RunMeta, RunStore
 from agentraft_ray.errors import StoreError, StoreUnavailable
 
-__all__ = ["Condition", "LogWatcher"]
-
 _POLL_S = 0.25
 
 _log = logging.getLogger("agentraft_ray")

@@ -14,8 +14,6 @@ import msgspec
 from agentraft_ray._core.protocol.data.values import TaskRecord
 from agentraft_ray._util.identity import digest
 
-__all__ = ["NO_INPUTS", "NodeInputsReader", "StoredInputs", "encode_difference", "pack_inputs"]
-
 _MAX_CACHED_BYTES = 16 * 1024 * 1024
 _MIN_WINDOW_BITS = 14
 _BYTES_PER_HASH_BITS = 4  # One entry for 16 bytes finds the unchanged parts of a large state.

@@ -8,8 +8,6 @@ from typing import Literal
 
 from agentraft_ray._util.load import OutageNotice
 
-__all__ = ["Notice", "Notices"]
-
 Notice = Literal["overload", "slow", "effect", "changed"] | OutageNotice
 """A call has sent a `LoadNotice`, an effect started, or a released run has changed."""
 

@@ -26,18 +26,6 @@ from agentraft_ray.errors import LogCorrupted, OutputMismatch, StoreUnavailable
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.trace import Action
 
-__all__ = [
-    "AncestorOutputs",
-    "CommittedOutputs",
-    "History",
-    "PastType",
-    "RunOutputs",
-    "StoredOutputs",
-    "output_types",
-    "types_in_log",
-]
-
-
 _MAX_CACHED_BYTES = 1024 * 1024  # The limit for each run.
 _MAX_CALL_BYTES = 64 * 1024  # The limit for the records of each run's latest calls.
 

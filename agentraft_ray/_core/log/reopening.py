@@ -40,8 +40,6 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, Wait
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import FREE
 
-__all__ = ["amend", "mark_undone", "reopen"]
-
 
 async def reopen(
     logs: RunLogs,

@@ -69,21 +69,6 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.telemetry._tracing import Tracing, current_trace, trace_text, tracing
 
-__all__ = [
-    "Acknowledged",
-    "AcknowledgedLogs",
-    "FoldedLog",
-    "PendingSubmission",
-    "RunLogs",
-    "append_entry",
-    "blobs_of",
-    "find_conflict",
-    "is_partial",
-    "payloads_of",
-    "task_blobs",
-]
-
-
 # The number of unfinished runs whose acknowledged log length a manager remembers.
 MAX_REMEMBERED_RUNS = 10_000
 _MAX_UPLOADS = 2

@@ -23,16 +23,6 @@ from agentraft_ray.taxonomy import (
     VerifierFault,
 )
 
-__all__ = [
-    "checked_verdict",
-    "describe_for_log",
-    "plain_text",
-    "summary",
-    "summary_if_quoting",
-    "traceback_of",
-    "type_mismatch_verdict",
-]
-
 _MAX_FAULT_CHARS = 500
 _MAX_EVIDENCE_CHARS = 500
 _MAX_PROMPT_CHARS = 40_000

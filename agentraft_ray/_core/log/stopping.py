@@ -24,8 +24,6 @@ from agentraft_ray._core.log.run_log import RunLogs
 from agentraft_ray._core.protocol.rules.run import EFFECT_GRACE_S
 from agentraft_ray.errors import RunExpired, RunNotFound
 
-__all__ = ["stop_children"]
-
 _POLL_S = 0.05
 _LEASE_TTL_S = 10.0
 # A child's owner waits for its effects in flight, and then needs time to record its end.

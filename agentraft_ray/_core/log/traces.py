@@ -40,17 +40,6 @@ from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import Action, BlockedAction, CallStatus, TracedCall
 
-__all__ = [
-    "ActionCache",
-    "CallReader",
-    "StartedEffect",
-    "TracePosition",
-    "build_trace",
-    "calls_of",
-    "trace_order",
-    "traced_call",
-]
-
 _MAX_READ_RECORDS = 256
 _MAX_CACHED_LOG_BYTES = 64 * 1024 * 1024
 

@@ -30,9 +30,6 @@ from agentraft_ray._core.protocol.rules.attempt import Attempt, Phase
 from agentraft_ray._core.protocol.rules.run import Run
 from agentraft_ray.taxonomy import FailureCause
 
-__all__ = ["TRANSITIONS", "fail_if_out_of_time", "time_out"]
-
-
 TRANSITIONS: dict[tuple[Phase, type], Callable[[Run, Attempt, Any], None]] = {
     (Phase.PERMIT, PermitGranted): dispatch.on_permit_granted,
     (Phase.PERMIT, PermitDenied): dispatch.on_permit_denied,

@@ -43,17 +43,6 @@ from agentraft_ray.limits import Budget, Limits
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = [
-    "ChildMode",
-    "ChildRequest",
-    "ChildRuns",
-    "Revision",
-    "child_id",
-    "family_of",
-    "fingerprint_of_child",
-]
-
-
 _MAX_DEPTH = 5  # Each level of nesting multiplies the retries of the levels below it.
 _MAX_ORIGIN_CHARS = 100
 _POLL_S = 0.1

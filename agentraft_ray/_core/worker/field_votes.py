@@ -29,8 +29,6 @@ from agentraft_ray._values.instances import with_changes
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.pipeline import Task
 
-__all__ = ["Ballots", "count_fields"]
-
 _MAX_TALLIES = 100  # Every verdict on the output repeats them.
 _MAX_PROBLEM_CHARS = 500
 

@@ -9,8 +9,6 @@ from typing import Protocol
 
 from agentraft_ray._util.running_step import running_step
 
-__all__ = ["Lender", "lenders", "waits_for_run"]
-
 
 class Lender(Protocol):
     """A host that has a limited number of slots for steps."""

@@ -26,8 +26,6 @@ from agentraft_ray.errors import (
     CircuitBreakerOpen,
 )
 
-__all__ = ["LocalBreakers"]
-
 # While a probe is in flight, other attempts request a permit again after this delay.
 _SOON_S = 1.0
 _PLAIN_FAILURES = frozenset({"failure", "rejected", "exhausted", "disputed", "error"})

@@ -10,8 +10,6 @@ from weakref import WeakSet
 
 from agentraft_ray._util.tracebacks import at_work
 
-__all__ = ["WatchedLoop"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _CHECK_INTERVAL_S = 0.5

@@ -13,8 +13,6 @@ from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._values.content import fields_of
 from agentraft_ray.pipeline import Task
 
-__all__ = ["agree", "key_of", "stored_key"]
-
 _MAX_INLINE_KEY_BYTES = 8 * 1024  # A larger sample is compared in a thread.
 
 

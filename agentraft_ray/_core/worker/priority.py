@@ -4,8 +4,6 @@ import bisect
 from collections import deque
 from collections.abc import Callable
 
-__all__ = ["enqueue"]
-
 
 def enqueue[T](queue: deque[T], item: T, is_batch: Callable[[T], bool]) -> None:
     """Append a batch item to the queue, or insert any other item before all batch items."""

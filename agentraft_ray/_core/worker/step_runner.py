@@ -18,8 +18,6 @@ from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import FREE
 
-__all__ = ["StepRunner"]
-
 
 class StepRunner:
     """A runner that executes steps on this event loop or in `threads`.

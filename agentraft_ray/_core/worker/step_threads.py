@@ -17,9 +17,6 @@ from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.pipeline import StepContext
 
-__all__ = ["StepThreads"]
-
-
 _log = logging.getLogger("agentraft_ray")
 
 

@@ -9,8 +9,6 @@ from agentraft_ray._files.tables.base import Columns, Records, TableFile, Unread
 from agentraft_ray._files.tables.extension_types import check_extension_types
 from agentraft_ray._util.extras import importing_extra
 
-__all__ = ["arrow_records", "open_parquet", "read_parquet"]
-
 _CHUNK_ROWS = 256
 # Spark 2, and Spark 3 with these keys, use another calendar and time zone rules before 1900.
 _SPARK_LEGACY_KEYS = (b"org.apache.spark.legacyDateTime", b"org.apache.spark.legacyINT96")

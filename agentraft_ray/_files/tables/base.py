@@ -9,18 +9,6 @@ from xml.etree.ElementTree import ParseError
 
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
-__all__ = [
-    "DAMAGE",
-    "Columns",
-    "Records",
-    "TableFile",
-    "Unreadable",
-    "is_blank",
-    "name_cells",
-    "reporting_damage",
-    "title_error",
-]
-
 # pyarrow.ArrowInvalid is a ValueError, and a wrong checksum raises OSError.
 DAMAGE = (ValueError, EOFError, zlib.error, OSError, ParseError)
 

@@ -25,8 +25,6 @@ from agentraft_ray._files.tables.lines import MAX_LINE_CHARS, LongLine, read_lin
 from agentraft_ray._util.display import format_count
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["csv_line", "escape_cell", "mark_as_utf8", "read_delimited", "unescape_cell"]
-
 # Spreadsheets may skip leading space, and also accept the full-width forms of these characters.
 _SIGN = r"[-=+@\uff0d\uff1d\uff0b\uff20]"
 _SPACE = r"[^\S\t\r\n]"

@@ -9,8 +9,6 @@ from typing import Any
 
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["check_extension_types", "list_arrow_fields"]
-
 _NAME_KEY = b"ARROW:extension:name"  # Only a field's metadata names a type that is not registered.
 _NESTED_LISTS = "datasets.features.features.Array"  # Hugging Face's Array2D to Array5D.
 _TENSOR = "arrow.fixed_shape_tensor"

@@ -12,8 +12,6 @@ from agentraft_ray._files.tables.json_rows import read_json
 from agentraft_ray._files.tables.lines import is_compressed
 from agentraft_ray._files.tables.workbooks import read_workbook
 
-__all__ = ["FORMATS", "file_at", "read_table", "table_format", "table_suffix"]
-
 FORMATS = {
     ".parquet": "parquet",
     ".pq": "parquet",

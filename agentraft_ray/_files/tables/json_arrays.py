@@ -12,8 +12,6 @@ from typing import IO
 from agentraft_ray._files.tables.base import TableFile
 from agentraft_ray._files.tables.lines import MAX_LINE_CHARS, open_lines
 
-__all__ = ["array_items", "is_json_array"]
-
 _READ_CHARS = 64 * 1024
 _BLANKS = re.compile(r"[ \t\r\n]*")
 _CUT_NUMBER = re.compile(r"[.eE+-]{0,2}")

@@ -12,8 +12,6 @@ from agentraft_ray._files.tables.json_arrays import array_items
 from agentraft_ray._files.tables.lines import MAX_LINE_CHARS, LongLine, open_lines, read_lines
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["read_json"]
-
 _FLOAT_DIGITS = 17  # A program that prints a float needs no more digits.
 _OPEN_ARRAY = re.compile(r"\s*\[(.*[,{])?\s*")
 _ARRAY_OF_OBJECTS = re.compile(r"\s*\[\s*\{")

@@ -10,8 +10,6 @@ from agentraft_ray._files.tables.base import TableFile
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.text_files import open_text
 
-__all__ = ["MAX_LINE_CHARS", "LongLine", "is_compressed", "open_lines", "read_lines"]
-
 MAX_LINE_CHARS = 64 * 1024**2
 """The limit on a line of input. Without it, a small compressed file could fill the memory."""
 

@@ -9,8 +9,6 @@ import zipfile
 from agentraft_ray._files.tables.xlsx_sheets import column_number
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["check_ods_sheets", "check_xlsx_sheet"]
-
 _MAX_EMPTY_CELLS = 2_000_000
 _XLSX_VALUE = re.compile(rb'<(?:\w+:)?c\s[^>]*?\br="([A-Z]{1,3})(\d{1,9})"[^>/]*>(?!</)')
 _ODS_TAG = re.compile(rb"<table:(?:covered-)?table(-row|-cell|)(\s[^>]*|/?)>")

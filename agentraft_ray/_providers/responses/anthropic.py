@@ -15,8 +15,6 @@ from agentraft_ray._providers.responses.values import (
     merge_usage,
 )
 
-__all__ = ["MessageStream", "provider_tools", "read", "usage_of"]
-
 
 def read(body: Json) -> ModelResponse:
     """Interpret a message."""

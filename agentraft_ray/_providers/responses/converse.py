@@ -16,8 +16,6 @@ from agentraft_ray._providers.responses.values import (
     merge_usage,
 )
 
-__all__ = ["ConverseStream", "error_of", "guardrail_of", "read", "text_of"]
-
 
 def read(body: Json) -> ModelResponse:
     """Interpret a Converse response."""

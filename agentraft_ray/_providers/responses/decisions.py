@@ -5,8 +5,6 @@ import json
 from agentraft_ray._providers.responses.openai import usage_in
 from agentraft_ray._providers.responses.values import Json, ModelResponse, error_in
 
-__all__ = ["NoStream", "read"]
-
 
 def read(body: Json) -> ModelResponse:
     """Return the usage of a response, and its answers as JSON text.

@@ -17,8 +17,6 @@ from agentraft_ray._providers.responses.values import (
     merge_usage,
 )
 
-__all__ = ["GeminiStream", "read"]
-
 
 def read(body: Json) -> ModelResponse:
     """Interpret a response. The content is the first candidate's, but all must be complete."""

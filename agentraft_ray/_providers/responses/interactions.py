@@ -16,8 +16,6 @@ from agentraft_ray._providers.responses.values import (
     merge_usage,
 )
 
-__all__ = ["InteractionStream", "read"]
-
 # The stop reasons of the statuses that no other format has.
 _REASONS = {
     "requires_action": "function_call",

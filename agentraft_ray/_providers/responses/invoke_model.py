@@ -13,8 +13,6 @@ from agentraft_ray._providers.responses.values import (
     merge_usage,
 )
 
-__all__ = ["InvokeModelStream", "read"]
-
 _LISTS = ("results", "outputs", "generations", "choices")
 _TEXTS = ("generation", "outputText", "completion", "text")
 _REASONS = ("stop_reason", "completionReason", "finish_reason")

@@ -15,8 +15,6 @@ from agentraft_ray._providers.responses.values import (
     merge_usage,
 )
 
-__all__ = ["OllamaStream", "read"]
-
 
 def read(body: Json) -> ModelResponse:
     """Interpret a whole reply."""

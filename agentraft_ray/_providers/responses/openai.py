@@ -15,8 +15,6 @@ from agentraft_ray._providers.responses.values import (
     merge_usage,
 )
 
-__all__ = ["ChatStream", "ResponseStream", "provider_tools", "read_chat", "read_response"]
-
 # The fields that hold the arguments and the result of each tool that runs at the provider.
 _PROVIDER_TOOLS = {
     "web_search_call": ("action", "results"),

@@ -5,8 +5,6 @@ from enum import Enum
 
 from agentraft_ray.taxonomy import FaultKind
 
-__all__ = ["STOPS", "TOOL_STOPS", "StopReason", "first_incomplete", "stop_of"]
-
 
 class StopReason(str, Enum):
     """The reason why a model stopped generating."""

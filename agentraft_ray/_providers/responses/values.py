@@ -8,20 +8,6 @@ from typing import Any, Literal, NamedTuple, Protocol
 from agentraft_ray._providers.responses.stops import TOOL_STOPS, StopReason, stop_of
 from agentraft_ray.errors import AgentRaftError, ErrorType, NonRetryableError, OutputRejected
 
-__all__ = [
-    "Assembler",
-    "Guardrail",
-    "IncompleteResponse",
-    "Json",
-    "ModelResponse",
-    "ModelUsage",
-    "ProviderTool",
-    "ResponseError",
-    "ToolCall",
-    "error_in",
-    "merge_usage",
-]
-
 Json = Mapping[str, Any]
 
 # The counts whose sum is the input, in the formats of Anthropic, Converse and InvokeModel.

@@ -8,8 +8,6 @@ from pathlib import Path
 from agentraft_ray._files.locations import open_location
 from agentraft_ray._serving.addresses.version import Manifest, ModelVersion, accessing
 
-__all__ = ["FolderVersion", "build_manifest", "cache_home", "hash_file"]
-
 _LARGE_BYTES = 32 * 1024**2
 
 

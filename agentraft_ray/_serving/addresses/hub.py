@@ -16,8 +16,6 @@ from agentraft_ray._util.settings_files import project_directory
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.errors import InvalidConfig, MissingExtra
 
-__all__ = ["folder_address", "is_hub_id", "resolve_on_hub"]
-
 _TIMEOUT_S = 30.0
 _CONFIGS = ("config.json", "adapter_config.json")
 _HUB_ID = re.compile(r"\w[\w.-]*/[\w.-]+")

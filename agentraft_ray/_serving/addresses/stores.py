@@ -22,15 +22,6 @@ from agentraft_ray._serving.addresses.version import (
 )
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = [
-    "UNFINISHED",
-    "StoredVersion",
-    "cached_directory",
-    "check_unused",
-    "open_store",
-    "publish",
-]
-
 UNFINISHED = msgspec.json.encode(Manifest())
 
 

@@ -14,8 +14,6 @@ import msgspec
 
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["MANIFEST", "Manifest", "ModelVersion", "accessing", "is_model_file"]
-
 MANIFEST = "agentraft-manifest.json"
 
 _INDEX = "model.safetensors.index.json"

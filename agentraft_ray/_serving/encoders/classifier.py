@@ -23,20 +23,6 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-__all__ = [
-    "CLASSIFIER_CONFIG",
-    "CLASSIFIER_LAYERS",
-    "FOLDS",
-    "INPUT_VERSION",
-    "MEAN_POOLING",
-    "UNSEEN_BIAS",
-    "ClassInputs",
-    "Classifier",
-    "ClassifierConfig",
-    "Doubt",
-    "fold_of",
-    "read_config",
-]
 
 CLASSIFIER_CONFIG = "classifier/config.json"
 CLASSIFIER_LAYERS = "classifier/layers.safetensors"

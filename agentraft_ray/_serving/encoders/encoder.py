@@ -10,8 +10,6 @@ import transformers
 from agentraft_ray._serving.encoders.tokenizer import output_start
 from agentraft_ray._serving.settings import Mode
 
-__all__ = ["Encoder"]
-
 # By device, the tokens of one pass, which bound its memory, and the tokens of padding that cost
 # about as much as a further pass.
 _PASS_LIMITS = {"cpu": (2_048, 32), "cuda": (16_384, 1_024)}

@@ -17,7 +17,6 @@ from agentraft_ray.taxonomy import FaultKind, VerifierFault
 if TYPE_CHECKING:
     from agentraft_ray._serving.encoders.encoder import Encoder
 
-__all__ = ["InProcessModel"]
 
 _MAX_LOADED_MODELS = 8
 # A batch cannot be interrupted, and a long input takes seconds, so fewer of those share a batch.

@@ -11,8 +11,6 @@ from agentraft_ray._serving.encoders.classifier import Classifier
 from agentraft_ray._serving.encoders.tokenizer import Tokenizer
 from agentraft_ray._serving.model_files import ModelFiles
 
-__all__ = ["MAX_CACHED_MODELS", "load_classifier", "load_tokenizer"]
-
 MAX_CACHED_MODELS = 16
 
 

@@ -6,8 +6,6 @@ from agentraft_ray._serving.addresses import ModelVersion
 from agentraft_ray._serving.model_files import TRAINING_RECORD
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["StageRecord", "read_stage_record"]
-
 
 class StageRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The threshold of a classifier, and the pilot on which it was chosen.

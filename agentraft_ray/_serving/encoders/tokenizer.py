@@ -6,8 +6,6 @@ from typing import Any
 
 from agentraft_ray._util.extras import importing_extra
 
-__all__ = ["Tokenizer", "output_start"]
-
 _MAX_CHARS_PER_TOKEN = 100  # The rest of a long document is not tokenized.
 
 

@@ -31,8 +31,6 @@ from agentraft_ray._util.outages import KnownOutage, Outage
 from agentraft_ray.errors import AgentRaftError, NonRetryableError
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = ["EngineChat"]
-
 _READY_WAIT_S = 2.0  # A longer wait is an outage, whose cause the run's status can show.
 _POLL_S = 1.0
 

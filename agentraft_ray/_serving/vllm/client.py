@@ -27,8 +27,6 @@ from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = ["ServerClient"]
-
 _CHAT = "/v1/chat/completions"
 _SAMPLING = {
     "temperature": 0.0,

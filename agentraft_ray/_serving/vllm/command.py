@@ -14,18 +14,6 @@ from agentraft_ray._serving.settings import ENCODER_MODES, EngineSettings
 from agentraft_ray._util.secret_variables import is_secret_variable
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = [
-    "BASE_MODEL",
-    "check_server_args",
-    "describe",
-    "dtype_of",
-    "fastest_cpu_dtype",
-    "is_cpu_build",
-    "lora_problem",
-    "serve_command",
-    "serve_environment",
-]
-
 BASE_MODEL = "model"
 """The server's name for its model. Adapters are named by their digests."""
 

@@ -9,8 +9,6 @@ from collections.abc import Iterator
 
 from agentraft_ray._serving.settings import EngineSettings
 
-__all__ = ["claim_devices"]
-
 _LIST_TIMEOUT_S = 30
 # With these arguments, a server needs more GPUs than its setting `gpus` states.
 _PARALLELISM = re.compile(r"--[\w-]*parallel[-_]size|-(?:pp|dp|pcp)\b")

@@ -20,8 +20,6 @@ from cachetools import LRUCache
 
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = ["HELD", "Isolation", "ServerExit", "ServerRequest"]
-
 HELD = VerifierFault(
     FaultKind.BUSY,
     "the server is repeating the requests of its last exit, to find the cause",

@@ -6,8 +6,6 @@ phrase changes, only advice or a retry is lost.
 
 import re
 
-__all__ = ["PHRASES", "advice_for", "is_disturbed", "root_error"]
-
 _ERROR = re.compile(r"(?:\b\w*(?:Error|Exception): |Value error, |error: ).*")
 _INFORMATION = re.compile(r"\b(?:DEBUG|INFO|WARNING) \d\d-\d\d ")
 # Each process reports the failure of its child with an error that refers to the earlier output.

@@ -66,18 +66,6 @@ from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = [
-    "LocalEngines",
-    "ServerState",
-    "SupervisedServer",
-    "ask_engines",
-    "current_engines",
-    "local_engines",
-    "probe",
-    "probe_inputs",
-]
-
-
 _log = logging.getLogger("agentraft_ray")
 
 _SOURCE = "vllm"

@@ -51,8 +51,6 @@ from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import StepContext, StepFunction
 from agentraft_ray.pipeline._visit import STATE
 
-__all__ = ["langgraph"]
-
 type _Graph = CompiledStateGraph[Any, Any, Any, Any]
 type _Values = Mapping[str, Any]
 _RESERVED_KEYS = {"thread_id", "checkpoint_id", "checkpoint_ns"}

@@ -29,9 +29,6 @@ from agentraft_ray._values.readable import as_json
 from agentraft_ray.agents._langgraph.run import GraphRun, call_key
 from agentraft_ray.agents._recorded.calls import invoke
 
-__all__ = ["ask", "invalid_answers_escaping", "with_interrupts"]
-
-
 _SCRATCHPAD = "__pregel_scratchpad"  # The private config key from which `interrupt()` reads.
 _BOOLEANS = {"true": True, "yes": True, "y": True, "false": False, "no": False, "n": False}
 

@@ -49,8 +49,6 @@ from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
 from agentraft_ray.pipeline import StepContext, StepFunction
 from agentraft_ray.pipeline._visit import FOLDER, STATE, NodeTask, find_node_task
 
-__all__ = ["Configure", "build_node_function"]
-
 Configure = Callable[[GraphRun, StepContext], Awaitable[tuple[RunnableConfig, Any]]]
 """A function that returns the config and the runtime context for the context of a graph's step."""
 

@@ -25,8 +25,6 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality, Pipeline, Step, Vote
 from agentraft_ray.pipeline._operations import VerifierLike
 
-__all__ = ["Checks", "Node", "build_checked_nodes"]
-
 
 @dataclass(frozen=True)
 class Node:

@@ -10,8 +10,6 @@ from agentraft_ray.agents._langgraph.updates import as_node_result
 from agentraft_ray.agents._langgraph.visits import CheckedNode, NodePlace, Visits
 from agentraft_ray.agents._recorded.calls import label
 
-__all__ = ["ProbedVisits"]
-
 
 class ProbedVisits(Visits):
     """Visits that return `Probe.updates`. The others run as unchecked nodes, without child runs.

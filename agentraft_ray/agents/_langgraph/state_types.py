@@ -17,8 +17,6 @@ from agentraft_ray.agents._langgraph.updates import CHANGES, GOTO, PARTS, RESERV
 from agentraft_ray.agents._langgraph.values import merges_messages
 from agentraft_ray.errors import OutputMismatch, OutputRejected
 
-__all__ = ["check_fits_model", "find_update_problem", "read_entered_update"]
-
 type _Channel = BaseChannel[Any, Any, Any]
 type _Fields = Mapping[str, _Channel]
 

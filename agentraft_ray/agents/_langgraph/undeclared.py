@@ -33,8 +33,6 @@ from agentraft_ray.agents._langgraph.updates import as_node_result
 from agentraft_ray.agents._recorded.calls import fail, label
 from agentraft_ray.errors import RunExpired, RunNotFound
 
-__all__ = ["ActingVisit", "DirectActions"]
-
 _MAX_ERROR_CHARS = 300
 _CHOICE = (
     "An action that is not declared as an effect may have happened. If it has, answer 'skip' "

@@ -13,19 +13,6 @@ from langgraph.types import Command, Send, TimeoutPolicy
 from agentraft_ray.agents._langgraph.values import ROOT, read_fields
 from agentraft_ray.pipeline._visit import MIN_QUOTED_CHARS
 
-__all__ = [
-    "CHANGES",
-    "GOTO",
-    "PARTS",
-    "RESERVED_KEYS",
-    "GeneratedValues",
-    "as_node_result",
-    "as_returned",
-    "as_update",
-    "is_root_state",
-    "list_writes",
-]
-
 CHANGES = "__changes__"  # The changes in place that the rest of the update does not cover.
 GOTO = "__goto__"
 _GRAPH = "__graph__"

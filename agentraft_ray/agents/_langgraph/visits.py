@@ -40,8 +40,6 @@ from agentraft_ray.errors import CallFailed, NonRetryableError, OutputNotEncodab
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.pipeline._visit import FOLDER, STATE, Visit
 
-__all__ = ["CheckedNode", "DraftResult", "NodeArguments", "NodePlace", "Visits"]
-
 _METADATA = ("langgraph_step", "langgraph_path", "langgraph_triggers")
 _MAX_LISTED_NAMES = 20
 

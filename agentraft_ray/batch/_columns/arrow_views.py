@@ -5,8 +5,6 @@ from typing import Any
 
 from agentraft_ray.batch._columns.column_types import arrow
 
-__all__ = ["rows_at", "without_views"]
-
 
 def without_views(field: Any) -> Any:
     """Return a `pyarrow.Field` with ordinary text and binary types, at any depth."""

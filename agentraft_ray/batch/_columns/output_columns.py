@@ -13,8 +13,6 @@ from agentraft_ray._batch_table.head import Head
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.batch._columns.schema import merge_columns, union
 
-__all__ = ["add_output_type", "columns_in_use"]
-
 
 def add_output_type(head: Head, declared: OutputType) -> None:
     """Record the output type of `head.version`. See `merge_columns` for the errors."""

@@ -13,8 +13,6 @@ from agentraft_ray.batch._diagnosis.findings import StepFinding
 from agentraft_ray.batch._diagnosis.prober import ProbeReply
 from agentraft_ray.batch._diagnosis.subjects import Protection
 
-__all__ = ["Plan", "Score", "add_reviews", "choose_votes", "list_plans", "score_plan", "score_step"]
-
 type Plan = Mapping[StepFinding, Protection]
 
 _VOTES: tuple[Protection, ...] = ("escalate", "strong")

@@ -20,8 +20,6 @@ from agentraft_ray.batch._quality.pairs import Pair, PairReader
 from agentraft_ray.client import Client
 from agentraft_ray.errors import RunExpired, RunNotFound
 
-__all__ = ["ConfirmedRates", "StepChanges", "grade_confirmation"]
-
 
 @dataclass(frozen=True, slots=True)
 class ConfirmedRates:

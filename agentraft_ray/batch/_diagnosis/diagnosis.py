@@ -17,8 +17,6 @@ from agentraft_ray.batch._quality.comparison import BatchComparison
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.taxonomy import CostView
 
-__all__ = ["Diagnosis", "StepDiagnosis"]
-
 _MAX_FIELDS = 3
 _MAX_DRAWN_STEPS = 30
 

@@ -16,16 +16,6 @@ from agentraft_ray.batch._diagnosis.subjects import Protection, Subject, is_same
 from agentraft_ray.batch._quality.answers import differing_fields
 from agentraft_ray.pipeline import Task
 
-__all__ = [
-    "FIRST_SPOT_CHECKS",
-    "MIN_OVERRULED",
-    "NO_TASK",
-    "QUIET_ROWS",
-    "StepFinding",
-    "examine",
-    "explain_unusable",
-]
-
 QUIET_ROWS = 40  # The number of rows after which a step without a dispute is quiet.
 FIRST_SPOT_CHECKS = 8
 _SPOT_CHECKS = 40  # For a suspect step.

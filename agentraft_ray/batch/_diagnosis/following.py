@@ -25,8 +25,6 @@ from agentraft_ray.batch._diagnosis.subjects import can_run_alone
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline._placeholders import value_of
 
-__all__ = ["MAX_FOLLOWED", "follow", "needs_receipts"]
-
 _FIRST_FOLLOWED = 3
 MAX_FOLLOWED = 10
 

@@ -8,8 +8,6 @@ from agentraft_ray.batch._diagnosis.stored_rows import RowSample
 from agentraft_ray.batch._diagnosis.subjects import Subject
 from agentraft_ray.taxonomy import CostView
 
-__all__ = ["describe_forecast"]
-
 
 def describe_forecast(
     subjects: Sequence[Subject], drawn: RowSample, *, judged: int, sample: int, has_target: bool

@@ -11,8 +11,6 @@ from agentraft_ray.batch._diagnosis.stored_rows import StoredRow
 from agentraft_ray.pipeline import Step
 from agentraft_ray.verifier._base import Verifier
 
-__all__ = ["Judged", "judge_steps", "with_judge"]
-
 
 class Judged(NamedTuple):
     """A judge's verdicts on one step.

@@ -49,8 +49,6 @@ from agentraft_ray.pipeline import Step
 from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.verifier._base import Verifier
 
-__all__ = ["BatchDiagnosis"]
-
 
 @dataclass(kw_only=True)
 class BatchDiagnosis:

@@ -25,8 +25,6 @@ from agentraft_ray.verifier._base import Verifier, VerifyInput
 from agentraft_ray.verifier._model_waits import ask_when_ready
 from agentraft_ray.verifier.callable import CallableVerifier
 
-__all__ = ["NO_CHECK", "build_probe_pipeline"]
-
 
 def _passes(output: object) -> bool:  # noqa: ARG001 - a check receives its arguments by name
     return True

@@ -22,8 +22,6 @@ from agentraft_ray.batch._reading.input import InputRow
 from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.batch._rows.outcomes import read_output
 
-__all__ = ["ProbeCall", "ProbeReply", "Prober", "ProbesPaused", "explain_pause"]
-
 _KEY_CHARS = 24
 
 

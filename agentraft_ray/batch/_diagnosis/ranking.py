@@ -8,8 +8,6 @@ from agentraft_ray.batch._diagnosis.diagnosis import Diagnosis, StepDiagnosis
 from agentraft_ray.batch._diagnosis.findings import StepFinding
 from agentraft_ray.batch._diagnosis.judging import Judged
 
-__all__ = ["with_plan"]
-
 
 def with_plan(
     found: Diagnosis,

@@ -24,17 +24,6 @@ from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = [
-    "MAX_ROWS",
-    "MIN_ROWS",
-    "RowSample",
-    "StoredRow",
-    "draw_rows",
-    "read_row",
-    "read_updates",
-    "read_visit",
-]
-
 MIN_ROWS = 20
 MAX_ROWS = 120
 

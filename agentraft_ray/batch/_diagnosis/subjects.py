@@ -25,16 +25,6 @@ from agentraft_ray.pipeline import Pipeline, Step, Vote
 from agentraft_ray.pipeline._prompt import Prompt, may_abstain
 from agentraft_ray.pipeline._step import ray_options_of
 
-__all__ = [
-    "Models",
-    "Protection",
-    "Subject",
-    "can_run_alone",
-    "find_subjects",
-    "is_same_model",
-    "protect",
-]
-
 type Protection = Literal["escalate", "strong", "review"]
 
 

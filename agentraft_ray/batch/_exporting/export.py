@@ -30,16 +30,6 @@ from agentraft_ray.errors import InvalidConfig
 if TYPE_CHECKING:
     from agentraft_ray.batch._exporting.workbook import Workbook
 
-__all__ = [
-    "Exporter",
-    "check_destination",
-    "check_escapable",
-    "input_urls",
-    "is_workbook",
-    "list_replaced_names",
-    "resolve_location",
-    "split_destination",
-]
 
 _SUFFIXES = (".parquet", ".jsonl", ".csv", ".xlsx")
 _PART = re.compile(r"part-\d{5,}\.parquet")

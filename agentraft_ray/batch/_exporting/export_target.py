@@ -20,8 +20,6 @@ from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray.batch._exporting.export import list_replaced_names, split_destination
 from agentraft_ray.errors import InvalidConfig, StoreFull
 
-__all__ = ["ExportTarget"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _READ_BYTES = 8 * 1024 * 1024

@@ -15,8 +15,6 @@ from agentraft_ray.batch._reading.sources import is_frame
 from agentraft_ray.batch._rows.revisions import with_duplicate
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["filter_table", "match_block_rows", "match_table_rows", "with_columns"]
-
 
 async def match_table_rows(
     table: BatchTable, chunks: AsyncIterator[list[InputRow]]

@@ -18,8 +18,6 @@ from agentraft_ray.batch._reading.layout import Layout
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, RunExpired
 
-__all__ = ["Included", "is_unstarted", "read_row_tasks", "result_run"]
-
 _log = logging.getLogger("agentraft_ray")
 
 

@@ -8,8 +8,6 @@ import ray.data
 from agentraft_ray.batch._columns.schema import concat_tables
 from agentraft_ray.batch._exporting.result_table import ResultTable
 
-__all__ = ["build_dataset"]
-
 _BLOCK_BYTES = 16 * 1024 * 1024
 
 

@@ -36,8 +36,6 @@ from agentraft_ray.batch._columns.schema import (
 from agentraft_ray.batch._reading.layout import Layout
 from agentraft_ray.checkpoint._encryption import Cipher
 
-__all__ = ["ResultTable"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _MAX_BLOCK_BYTES = 64 * 1024 * 1024  # SQLite rejects a value of 1 GB.

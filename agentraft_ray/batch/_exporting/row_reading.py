@@ -22,8 +22,6 @@ from agentraft_ray.batch._rows.right_answers import get_right_value
 from agentraft_ray.client import Client
 from agentraft_ray.errors import RunExpired, RunNotFound
 
-__all__ = ["RowChunk", "build_row", "read_rows"]
-
 
 class RowChunk(NamedTuple):
     """Some entries with their encoded outputs, which are decoded only as far as they are needed."""

@@ -40,16 +40,6 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 
-__all__ = [
-    "TableView",
-    "build_block_table",
-    "join_results",
-    "open_destination",
-    "read_results",
-    "read_schema",
-    "write_results",
-]
-
 _log = logging.getLogger("agentraft_ray")
 
 

@@ -21,8 +21,6 @@ from agentraft_ray.batch._rows.revisions import cancel_entry, register_row
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import Limits
 
-__all__ = ["UnstartedRow", "read_unstarted", "unavailable_row"]
-
 _log = logging.getLogger("agentraft_ray")
 
 

@@ -21,8 +21,6 @@ from agentraft_ray.batch._jobs.steps import FirstRequest
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.taxonomy import FaultKind
 
-__all__ = ["Buyer"]
-
 
 class Buyer:
     """The buyer of one `FirstRequest` for many rows.

@@ -21,8 +21,6 @@ from agentraft_ray.batch._jobs.steps import FirstRequest
 from agentraft_ray.errors import LogCorrupted, RunExpired, RunNotFound, StoreError
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["CacheTrial", "find_live_requests", "is_cheaper_live", "price_in_job"]
-
 _FILLING_REQUESTS = MIN_REQUESTS + 1  # With marks, only the last of these writes the start.
 _MIN_REPEATS = 8  # Fewer reads do not make up for the full price of the filling requests.
 _FIRST_COSTS = 4  # These requests show whether the provider reads its cache at all.

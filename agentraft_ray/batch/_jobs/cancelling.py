@@ -14,8 +14,6 @@ from agentraft_ray.batch._jobs.faults import JobsStoppedError
 from agentraft_ray.batch._jobs.ledger import JobLedger
 from agentraft_ray.client import Client, _provider_jobs
 
-__all__ = ["cancel_unwanted"]
-
 _log = logging.getLogger("agentraft_ray")
 
 

@@ -30,8 +30,6 @@ from agentraft_ray.batch._jobs.ledger import JobLedger
 from agentraft_ray.client._provider_jobs import config_for, name_of
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["JobCollector", "line_id", "price_reply"]
-
 _log = logging.getLogger("agentraft_ray")
 
 TICK_S = 0.5

@@ -22,8 +22,6 @@ from agentraft_ray.client._provider_jobs import stored_url
 from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = ["JobDraft", "Order"]
-
 # The providers accept several times as much, but a job is in memory while it is uploaded.
 _MAX_REQUESTS = 10_000
 _MAX_BYTES = 50_000_000

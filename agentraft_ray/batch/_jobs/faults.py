@@ -8,8 +8,6 @@ from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import AgentRaftError, VerifierUnavailable
 from agentraft_ray.taxonomy import Advice, FaultKind, VerifierFault
 
-__all__ = ["JobsStoppedError", "Patience", "is_transient", "provider_fault"]
-
 
 class JobsStoppedError(Exception):
     """The batch must pause, or has paused. `args` are the reason and the provider's message."""

@@ -23,8 +23,6 @@ from agentraft_ray.batch._rows.limits import pause, publish_budget
 from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["JobLedger"]
-
 _MAX_MISSING = 0.1  # The share of a job's replies that may be requested live without a pause.
 _TAKEN_OVER = "Another process has taken over the jobs of this batch. Run the batch again."
 

@@ -17,8 +17,6 @@ from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray.batch._jobs.steps import FirstRequest
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["JobQuote", "count_longest_output", "job_config", "quote_request"]
-
 _MIN_LIMIT = 64
 
 

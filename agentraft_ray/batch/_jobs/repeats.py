@@ -13,8 +13,6 @@ from agentraft_ray.batch._rows.row_task import RowTask
 from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.errors import LogCorrupted, RunExpired, RunNotFound
 
-__all__ = ["NextRun", "NextRuns"]
-
 
 class NextRun(NamedTuple):
     """The run that a pending row is about to start, and the steps that certainly call a model."""

@@ -19,8 +19,6 @@ from agentraft_ray.batch._jobs.quoting import JobQuote
 from agentraft_ray.batch._jobs.steps import FirstRequest
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["Need", "PurchaseRound", "RowNeeds"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _Requests = Collection[tuple[int, FirstRequest]]  # Each request with its row's position.

@@ -5,8 +5,6 @@ from collections.abc import Iterator
 from agentraft_ray._core.log.run_log import RunLogs
 from agentraft_ray._util.temporary_database import create_database
 
-__all__ = ["ScratchList"]
-
 
 class ScratchList:
     """A list of bytes that moves to disk when it exceeds 2 MB. It is encrypted like the logs.

@@ -35,8 +35,6 @@ from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.pipeline import StepContext
 
-__all__ = ["JobStage"]
-
 _Blocks = AsyncIterator[list[RowTask]]
 _Drain = Callable[[], Awaitable[None]]
 

@@ -23,8 +23,6 @@ from agentraft_ray.client._provider_jobs import name_of
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline._prompt import Prompt, may_abstain
 
-__all__ = ["FirstRequest", "JobStep", "check_jobs", "describe_jobs", "job_sources", "job_steps"]
-
 _ALWAYS_LIVE = (
     "Live in any case: the first rows, retries, further samples, judges, and requests that the "
     "prompt cache makes cheaper than a job."

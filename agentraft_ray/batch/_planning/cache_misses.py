@@ -2,8 +2,6 @@
 
 from agentraft_ray._batch_table.counters import Amount
 
-__all__ = ["MISSED_CACHE", "has_missed_cache"]
-
 MISSED_CACHE = (
     "The sampled rows have read little from the prompt cache. If consecutive rows share a "
     "document, the whole batch may cost much less per row."

@@ -14,8 +14,6 @@ from agentraft_ray.batch._reading.dropped_columns import read_stored_tasks
 from agentraft_ray.batch._reading.input import InputRow, comparable
 from agentraft_ray.errors import ArchiveFileMissing
 
-__all__ = ["has_changed_ids"]
-
 
 async def has_changed_ids(
     logs: RunLogs,

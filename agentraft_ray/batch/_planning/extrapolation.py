@@ -17,8 +17,6 @@ from typing import NamedTuple
 from agentraft_ray._util.intervals import critical_t
 from agentraft_ray.batch._reading.input import Inputs
 
-__all__ = ["MIN_POINTS", "Point", "Total", "extrapolate"]
-
 MIN_POINTS = 3
 _WARM_UP_ROWS = 10  # The first rows of a command fill the prompt caches.
 

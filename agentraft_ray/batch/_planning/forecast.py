@@ -26,8 +26,6 @@ from agentraft_ray.batch._planning.extrapolation import MIN_POINTS, Point, Total
 from agentraft_ray.batch._planning.row_costs import RowCost, RowCosts
 from agentraft_ray.batch._reading.input import Inputs
 
-__all__ = ["CostForecast", "Forecaster"]
-
 # The number of logs to read lies between these limits, and follows the number of new rows. A
 # nightly run that adds a few rows would otherwise spend most of its time in the archive.
 _MIN_ROWS = 32

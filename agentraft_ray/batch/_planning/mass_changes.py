@@ -27,8 +27,6 @@ from agentraft_ray.batch._reading.dropped_columns import (
 )
 from agentraft_ray.batch._reading.input import InputRow, is_content_id
 
-__all__ = ["BlockComparison", "ChangeCounter", "sample_evenly"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _HANDFUL = 10  # This many rows never stop a batch.

@@ -9,17 +9,6 @@ from agentraft_ray.batch._planning.forecast import CostForecast
 from agentraft_ray.batch._planning.store_forecast import LARGE_BYTES, size_text
 from agentraft_ray.errors import InvalidConfig, PlanRejected
 
-__all__ = [
-    "RISKS",
-    "Allow",
-    "BatchPlan",
-    "Risk",
-    "describe_dropped_columns",
-    "describe_unchecked_rows",
-    "parse_risks",
-    "reject",
-]
-
 Risk = Literal[
     "changed_effects",
     "changed_input",

@@ -20,8 +20,6 @@ from agentraft_ray._util.temporary_database import create_database
 from agentraft_ray.batch._planning.row_costs import input_size, task_size
 from agentraft_ray.batch._reading.input import InputRow, Inputs
 
-__all__ = ["PlanFile", "Rename", "RowEdit", "Settled"]
-
 _decode_row = msgpack.Decoder(InputRow).decode
 
 

@@ -77,15 +77,6 @@ from agentraft_ray.errors import (
     StoreError,
 )
 
-__all__ = [
-    "PlanRequest",
-    "Planner",
-    "apply_corrections",
-    "check_ids",
-    "check_known_columns",
-    "find_version_risks",
-]
-
 _MAX_LISTED_IDS = 10
 _MAX_READS = 32
 # The inputs of starting rows that are copied, so that a few new rows need no second reading.

@@ -6,8 +6,6 @@ from agentraft_ray._batch_table.table import Transaction
 from agentraft_ray.batch._planning.plan_file import Rename
 from agentraft_ray.errors import AgentRaftError
 
-__all__ = ["rename_rows"]
-
 
 async def rename_rows(renames: Sequence[Rename], transaction: Transaction) -> None:
     """Give rows their new ids, unless another process has done so."""

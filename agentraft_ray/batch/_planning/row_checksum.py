@@ -9,8 +9,6 @@ from agentraft_ray._batch_table.entry import Entry
 from agentraft_ray._util.identity import digest
 from agentraft_ray.batch._reading.input import InputRow
 
-__all__ = ["RowChecksum"]
-
 _BYTES = 32
 
 

@@ -16,8 +16,6 @@ from agentraft_ray.batch._jobs.steps import FirstRequest, job_steps
 from agentraft_ray.errors import LogCorrupted, RunExpired, RunNotFound, StoreError
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["RowCost", "RowCosts", "input_size", "task_size"]
-
 
 class RowCost(NamedTuple):
     """The cost of the work in a row's latest run, including the steps that it has kept.

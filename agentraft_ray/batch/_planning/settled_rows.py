@@ -9,8 +9,6 @@ from agentraft_ray.batch._reading.input import InputRow
 from agentraft_ray.batch._rows.revisions import may_store_same_task
 from agentraft_ray.checkpoint._pages import PAGE_ROWS
 
-__all__ = ["SettledRows"]
-
 
 class SettledRows:
     """An index of the rows of a batch that need no task while their content stays the same.

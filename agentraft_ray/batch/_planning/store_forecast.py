@@ -24,8 +24,6 @@ from agentraft_ray.checkpoint._pages import PAGE_ROWS
 from agentraft_ray.checkpoint._run_store import RunMeta, StoreMemory
 from agentraft_ray.errors import LogCorrupted, StoreError
 
-__all__ = ["LARGE_BYTES", "StoreForecast", "StoreForecaster", "size_text"]
-
 LARGE_BYTES = 100_000_000
 """The size from which a plan mentions memory that the store has."""
 

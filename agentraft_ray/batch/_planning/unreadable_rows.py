@@ -7,8 +7,6 @@ from agentraft_ray._batch_table.entry import Entry
 from agentraft_ray._batch_table.table import BatchTable
 from agentraft_ray.errors import ArchiveFileMissing
 
-__all__ = ["UnreadableRows"]
-
 
 class UnreadableRows:
     """A scan of the first `size` rows of a batch that continues after a missing page."""

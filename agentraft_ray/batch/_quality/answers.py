@@ -31,18 +31,6 @@ from agentraft_ray._values.shapes import UNKNOWN, Shape
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import Task
 
-__all__ = [
-    "UNKNOWN_STEP",
-    "AmbiguousAnswer",
-    "Compare",
-    "InvalidAnswer",
-    "differing_fields",
-    "differs_in_text",
-    "interpret_answer",
-    "is_free_text",
-    "matches_answer",
-]
-
 Compare = Callable[[Any, Any], bool | Awaitable[bool | None] | None]
 """A function of an output and a known answer: True if the output is right, None if unknown."""
 

@@ -8,8 +8,6 @@ from msgspec import msgpack
 
 from agentraft_ray._batch_table.table import AUDIT_SAMPLE, BatchTable
 
-__all__ = ["AuditRanks"]
-
 
 class _Sample(msgspec.Struct):
     """A part of the audit's `Sample`, whose `order` lacks some rows of a large batch."""

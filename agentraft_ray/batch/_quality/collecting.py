@@ -53,8 +53,6 @@ from agentraft_ray.errors import (
     StoreError,
 )
 
-__all__ = ["Collector", "check_may_run", "parse_period"]
-
 _log = logging.getLogger("agentraft_ray")
 
 MAX_SAMPLE = 10_000  # The rows are added in one transaction.

@@ -30,15 +30,6 @@ from agentraft_ray.taxonomy import CostView
 if TYPE_CHECKING:
     import pandas as pd
 
-__all__ = [
-    "EFFECTS",
-    "RISK",
-    "Basis",
-    "BatchComparison",
-    "ComparedBatch",
-    "StoredDifference",
-    "check_table_path",
-]
 
 Basis = Literal["all", "draw", "audit"]
 

@@ -42,8 +42,6 @@ from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.client._subscriptions import FoldCache
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound, WaitEnded
 
-__all__ = ["apply_unchecked", "correct", "send_label"]
-
 
 async def correct(client: Client, decision: Decision, compiled: CompiledPipeline | None) -> None:
     """Send a value for `RunDecisions.to_correct`, and update the run's row if it has one."""

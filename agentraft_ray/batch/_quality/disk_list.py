@@ -11,9 +11,6 @@ from msgspec import msgpack
 
 from agentraft_ray.checkpoint._encryption import Cipher
 
-__all__ = ["DiskList"]
-
-
 _MAX_MEMORY_BYTES = 16 * 1024 * 1024
 
 

@@ -18,8 +18,6 @@ from agentraft_ray._util.intervals import Proportion
 from agentraft_ray.errors import RunExpired, RunNotFound
 from agentraft_ray.taxonomy import APPROVAL_NOT_NEEDED
 
-__all__ = ["warn_about_drift"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _MAX_ROWS = 500

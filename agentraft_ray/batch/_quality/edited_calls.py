@@ -17,8 +17,6 @@ from agentraft_ray._core.compiler.step_code import OUTSIDE_FUNCTIONS, PipelineCo
 from agentraft_ray._core.compiler.versions import short_digest
 from agentraft_ray.batch._rows.versions import PipelineVersion, functions_field
 
-__all__ = ["EditedCalls"]
-
 
 @dataclass
 class EditedCalls:

@@ -50,8 +50,6 @@ from agentraft_ray.client import Client, Decision
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
 from agentraft_ray.limits import Budget
 
-__all__ = ["BatchExperiment", "Confirm", "delete_experiments", "tool_names"]
-
 Confirm = Callable[[Sequence[str]], bool]
 """A function that receives the names of undeclared tools, and returns whether they may run."""
 

@@ -49,8 +49,6 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.pipeline import Task
 
-__all__ = ["UNGRADABLE", "Grader"]
-
 _MAX_COLUMN_CELLS = 100_000
 _UNREADABLE = (RunNotFound, RunExpired, LogCorrupted)
 UNGRADABLE = (*_UNREADABLE, NonRetryableError, OutputNotEncodable)

@@ -13,8 +13,6 @@ from agentraft_ray.batch._quality.pairs import PairReader
 from agentraft_ray.batch._rows.versions import PipelineVersion
 from agentraft_ray.pipeline._prompt import may_abstain
 
-__all__ = ["explain_optimism"]
-
 _TRAINED = "its labels have trained a classifier"
 _REUSED = "its labels have graded an earlier experiment"
 

@@ -33,8 +33,6 @@ from agentraft_ray.client import Client
 from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import RunExpired, RunNotFound
 
-__all__ = ["OwnSteps", "Questions", "is_untouched", "read_first_result", "read_own_output"]
-
 _IN_REVIEW = OwnOutput("in_review")
 _FAILED = OwnOutput("failed")
 _UNKNOWN = OwnOutput("unknown")

@@ -34,17 +34,6 @@ from agentraft_ray.batch._rows.right_answers import digest_output, list_effects
 from agentraft_ray.client import Client
 from agentraft_ray.errors import FileUnavailable, RunExpired, RunNotFound
 
-__all__ = [
-    "CANCELLED",
-    "CHANGED",
-    "NO_OUTCOME",
-    "SAME_VERSION",
-    "Pair",
-    "PairReader",
-    "Side",
-    "is_graded",
-]
-
 CANCELLED = "that were cancelled"
 CHANGED = "whose input has changed"
 NO_OUTCOME = "that wait before their last step, or whose log has expired"

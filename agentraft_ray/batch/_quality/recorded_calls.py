@@ -25,8 +25,6 @@ from agentraft_ray._core.worker.journal.failures import decode_failure
 from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import RunExpired, RunNotFound
 
-__all__ = ["RecordedCalls"]
-
 _MAX_BYTES = 256 * 1024  # For the receipts of one row, and again for its tools' results.
 _PASSES = ("pass", "approved")
 

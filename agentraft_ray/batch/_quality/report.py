@@ -20,8 +20,6 @@ from agentraft_ray._util.display import cost_text, format_count
 from agentraft_ray.batch._results import ROW_OUTCOMES, RowOutcome
 from agentraft_ray.taxonomy import CostView
 
-__all__ = ["AnswerCounts", "BatchReport", "StageReport", "StepCounts", "summarize_rows"]
-
 _COLUMNS = {
     AT_ONCE: "at_once",
     AGREED: "at_once",

@@ -22,16 +22,6 @@ from agentraft_ray.verifier._combined import leaves_of
 from agentraft_ray.verifier.faithfulness import FaithfulnessVerifier
 from agentraft_ray.verifier.vllm._model_verifier import ModelVerifier
 
-__all__ = [
-    "TrainedRows",
-    "add_batch",
-    "add_rows",
-    "content_columns",
-    "content_keys",
-    "find_self_hosted_models",
-    "is_id",
-]
-
 _TABLE = "trained"
 _COLUMNS = "columns."
 _ID_NAME = re.compile(r"(?i:(^|[\W_])(uu)?id)$|[a-z]I[dD]$")

@@ -13,8 +13,6 @@ from typing import Any, NamedTuple
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
-__all__ = ["ArrowStream", "open_stream"]
-
 _log = logging.getLogger("agentraft_ray")
 
 # The protocol does not tell whether a stream starts over, and a consumed stream looks empty. These

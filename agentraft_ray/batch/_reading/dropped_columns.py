@@ -13,8 +13,6 @@ from agentraft_ray._core.protocol.data.values import TaskRecord
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._reading.input import InputRow, Narrowing, comparable
 
-__all__ = ["DroppedColumns", "differing_columns", "encode_cells", "read_stored_tasks"]
-
 
 async def read_stored_tasks(
     logs: RunLogs, table: BatchTable, entries: Sequence[Entry]

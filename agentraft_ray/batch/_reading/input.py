@@ -41,20 +41,6 @@ from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Task
 from agentraft_ray.pipeline._placeholders import PLACEHOLDER
 
-__all__ = [
-    "BatchInput",
-    "InputRow",
-    "Inputs",
-    "Narrowing",
-    "RowReader",
-    "comparable",
-    "digest_content",
-    "encode_answer",
-    "is_content_id",
-    "read_with_original_keys",
-    "text_of_id",
-]
-
 # A chunk is returned after this long, so that a slow source does not hold back the rows that it has
 # already produced.
 _MAX_CHUNK_S = 0.05

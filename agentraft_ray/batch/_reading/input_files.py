@@ -16,8 +16,6 @@ from agentraft_ray._files.locations import open_location
 from agentraft_ray._files.object_stores import file_system, remote_url
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["InputFile", "list_files", "matches_glob"]
-
 # The folder that marks each table format, the pattern of a file in it, and the format's reader.
 MAX_INPUT_FILES = 5_000_000
 _TABLE_FORMATS = {

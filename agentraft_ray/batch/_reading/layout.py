@@ -14,8 +14,6 @@ from agentraft_ray.batch._columns.schema import scalar_kind
 from agentraft_ray.batch._reading.sources import index_columns, is_frame
 from agentraft_ray.pipeline import Task
 
-__all__ = ["Layout", "infer_layout", "read_index_labels"]
-
 _FIELD = "layout"
 
 

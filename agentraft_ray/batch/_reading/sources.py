@@ -37,16 +37,6 @@ from agentraft_ray.batch._reading.arrow_streams import open_stream
 from agentraft_ray.batch._reading.input_files import InputFile, list_files
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = [
-    "Document",
-    "Source",
-    "index_columns",
-    "is_arrow_table",
-    "is_frame",
-    "is_repeatable",
-    "open_source",
-]
-
 _log = logging.getLogger("agentraft_ray")
 
 _MAX_COUNTED_BYTES = 16 * 1024 * 1024  # Counting the rows of more text would delay the first row.

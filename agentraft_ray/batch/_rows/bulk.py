@@ -16,8 +16,6 @@ from agentraft_ray.batch._rows.selection import Selection
 from agentraft_ray.client import Client, Decision, WaitView
 from agentraft_ray.errors import AgentRaftError, StoreError, WaitEnded
 
-__all__ = ["REVIEWABLE", "BulkReview", "change_rows", "find_bulk_waits", "review_rows"]
-
 _log = logging.getLogger("agentraft_ray")
 
 REVIEWABLE: tuple[RowStatus, ...] = ("waiting", "failed")

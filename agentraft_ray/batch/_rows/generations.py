@@ -39,8 +39,6 @@ from agentraft_ray.checkpoint._run_store import ERASED
 from agentraft_ray.errors import AgentRaftError, RunExpired, RunIdConflict, RunNotFound, RunWaiting
 from agentraft_ray.limits import Budget
 
-__all__ = ["Generations"]
-
 _POLL_S = 0.2
 _TIMEOUT_S = 120.0  # How long to wait for a cancelled run to end, including its effects in flight.
 _FORK_TRIES = 5

@@ -31,17 +31,6 @@ from agentraft_ray.breaker._start_order import WINDOW, Mark
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import Cost
 
-__all__ = [
-    "finish_canary_or_pause",
-    "is_failing",
-    "pause",
-    "publish_budget",
-    "record_end_and_check_limits",
-    "run_budget",
-    "start_row_or_pause",
-    "unpause",
-]
-
 _MIN_RECENT = 20
 _NEARLY_ALL = 0.9
 # Several rows must be blocked before the batch pauses, so that one bad row does not stop the

@@ -13,8 +13,6 @@ from agentraft_ray._core.protocol.state.run_state import RunState
 from agentraft_ray.batch._rows.versions import PipelineVersion, version_after
 from agentraft_ray.errors import LogCorrupted, RunExpired, RunNotFound
 
-__all__ = ["NewChecks"]
-
 
 @dataclass(frozen=True)
 class NewChecks:

@@ -51,26 +51,6 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.taxonomy import Cost
 
-__all__ = [
-    "CORRECTION_PENDING",
-    "FINISHED",
-    "GONE",
-    "RunOutcome",
-    "as_withdrawn",
-    "build_outcome",
-    "entry_with",
-    "fail_unreadable_row",
-    "find_decided_rows",
-    "is_unchecked_correction",
-    "objection_cause",
-    "read_outcome",
-    "read_output",
-    "record_outcome_and_check_limits",
-    "refresh",
-    "refresh_rows",
-    "wait_cause",
-]
-
 GONE = "Gone"
 """The cause of a row that has left the input while its run was unfinished."""
 

@@ -11,8 +11,6 @@ from agentraft_ray._batch_table.head import Head, PassRateDrop
 from agentraft_ray._util.intervals import excess_p_value
 from agentraft_ray.breaker._start_order import Mark
 
-__all__ = ["note_repair", "watch_pass_rate"]
-
 _WINDOW_ROWS = 100
 _MIN_ROWS = 50  # The smallest window, and the fewest rows before it.
 _STRIDE_ROWS = 10

@@ -9,8 +9,6 @@ from collections.abc import Iterable
 
 from agentraft_ray._batch_table.entry import Entry
 
-__all__ = ["UNSELECTED", "Reruns", "list_versions"]
-
 UNSELECTED = ("",)
 """The `Entry.earlier_versions` of a row that has run again, but not at a user's request."""
 

@@ -9,19 +9,6 @@ from agentraft_ray._core.protocol.data.values import TaskRecord
 from agentraft_ray.batch._reading.input import InputRow
 from agentraft_ray.batch._rows.outcomes import GONE, as_withdrawn
 
-__all__ = [
-    "cancel_entry",
-    "claim_for_job",
-    "is_held",
-    "mark_gone",
-    "may_store_same_task",
-    "queue_rerun",
-    "record_input_change",
-    "record_place",
-    "register_row",
-    "with_duplicate",
-]
-
 _MAX_DUPLICATES = 256
 
 

@@ -10,16 +10,6 @@ from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import equality_digest
 
-__all__ = [
-    "add_label",
-    "digest_output",
-    "get_right_value",
-    "list_effects",
-    "with_added",
-    "with_reviewed",
-    "without_value",
-]
-
 _MARK_BYTES = 12
 
 

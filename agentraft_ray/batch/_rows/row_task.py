@@ -5,8 +5,6 @@ from typing import NamedTuple
 from agentraft_ray._batch_table.entry import Entry
 from agentraft_ray._core.protocol.data.values import TaskRecord
 
-__all__ = ["RowTask"]
-
 
 class RowTask(NamedTuple):
     """A row that a driver can run, with its task unless only the log has it."""

@@ -11,8 +11,6 @@ from agentraft_ray.batch._reading.input import text_of_id
 from agentraft_ray.batch._results import ROW_OUTCOMES, ROW_STATUSES, BatchRow, RowOutcome, RowStatus
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["RowFilter", "Selection", "may_select_unread", "resolve_positions", "resolve_statuses"]
-
 # The statuses of outcomes without success, so that their selection reads no other rows.
 _STATUSES: dict[RowOutcome, tuple[RowStatus, ...]] = {
     "waiting_for_review": ("waiting",),

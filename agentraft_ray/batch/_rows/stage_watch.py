@@ -27,8 +27,6 @@ from agentraft_ray._core.protocol.data.values import (
 from agentraft_ray._core.protocol.state.answers import watch_key
 from agentraft_ray._util.intervals import excess_p_value, mean_excess_p_value, percent
 
-__all__ = ["advance_watch", "check_stages_at_end", "watch_stages"]
-
 _FIRST_ROWS = 400  # The baseline of a stage without training rows.
 _WINDOW_ROWS = 2_000
 _MIN_TESTED_ROWS = 100  # At the end of a command, fewer rows carry over to the next command.

@@ -11,8 +11,6 @@ from agentraft_ray.batch._rows.limits import pause
 from agentraft_ray.batch._rows.selection import RowFilter, may_select_unread
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["cancel_unread", "restore_unread"]
-
 
 async def cancel_unread(table: BatchTable, filters: RowFilter) -> int:
     """Cancel the unread rows if a filter selects them, and return their number if it is known.

@@ -13,8 +13,6 @@ from agentraft_ray._core.protocol.state.waits import wait_entries
 from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.errors import LogCorrupted, RunExpired, RunNotFound
 
-__all__ = ["update_inbox"]
-
 
 async def update_inbox(logs: RunLogs, run_id: str) -> None:
     """List exactly those waits of a run and its descendants that a reviewer can decide."""

@@ -20,8 +20,6 @@ from agentraft_ray.batch._running.slots import RowSlots
 from agentraft_ray.batch._running.startup import check_version, driving, note_input
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["BlockProcessor"]
-
 
 class BlockProcessor:
     """The processor of one batch object's blocks, whose concurrent calls share their slots."""

@@ -28,8 +28,6 @@ from agentraft_ray.client import Client
 from agentraft_ray.client._provider_jobs import discard_jobs
 from agentraft_ray.errors import InvalidConfig, RunNotFound
 
-__all__ = ["cancel_rows", "cancel_unstarted", "delete_batch"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _CANCEL_TRIES = 5

@@ -48,8 +48,6 @@ from agentraft_ray.batch._status import build_status, read_status
 from agentraft_ray.client._decisions import send_pending
 from agentraft_ray.errors import BatchNotFound, InvalidConfig, StoreError
 
-__all__ = ["CommandExecutor"]
-
 _log = logging.getLogger("agentraft_ray")
 
 # Values of `Head.unread`, besides the `Planner.input_id` of a partial input.

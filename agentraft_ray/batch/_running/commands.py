@@ -15,8 +15,6 @@ from agentraft_ray.batch._rows.selection import RowFilter
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Pipeline, Step
 
-__all__ = ["BatchCommand", "build_redo_command", "build_run_command", "wrap_pipeline"]
-
 
 class BatchCommand(NamedTuple):
     """A `run`, or with `filters` a retry or fork. Without a `coordinator`, rows are only queued."""

@@ -17,9 +17,6 @@ from typing import NamedTuple
 
 from agentraft_ray._batch_table.statuses import Bottleneck
 
-__all__ = ["INITIAL_CONCURRENCY", "AdaptiveConcurrency"]
-
-
 INITIAL_CONCURRENCY = 100
 _MAX_CONCURRENCY = 4_000  # The default ceiling bounds the memory of rows in progress.
 _MIN_SAMPLE = 10

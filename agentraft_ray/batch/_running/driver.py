@@ -84,8 +84,6 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.telemetry._tracing import current_trace
 
-__all__ = ["BatchDriver", "rows_per_block"]
-
 _BLOCK_FACTOR = 4  # A block has this many rows for each row that may run concurrently.
 # The interval between reads of the batch's counters, which show progress and pauses by other
 # processes.

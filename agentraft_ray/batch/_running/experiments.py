@@ -20,8 +20,6 @@ from agentraft_ray.batch._status import build_status, read_status
 from agentraft_ray.client import Client
 from agentraft_ray.limits import Budget
 
-__all__ = ["drive_experiment", "run_experiment"]
-
 
 async def run_experiment(
     context: BatchContext,

@@ -11,8 +11,6 @@ from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client import Client
 from agentraft_ray.errors import LogCorrupted, RunExpired, RunNotFound
 
-__all__ = ["OutageWatch"]
-
 _MAX_INSPECTED_RUNS = 8
 _RETRY_GRACE_S = 10.0  # A client may take this long to fail again, with its own retries.
 

@@ -14,8 +14,6 @@ from msgspec import msgpack
 from agentraft_ray._core.engine.connection import RemoteDriver
 from agentraft_ray.batch._rows.row_task import RowTask
 
-__all__ = ["DRIVERS", "Partitions", "decode_partition", "is_worth_splitting"]
-
 DRIVERS = 4  # Together, they start about as many rows as one server can store.
 _MIN_ENDED_ROWS = 1_024  # A small batch would end before the drivers have started.
 _MIN_SLOTS = 32 * DRIVERS

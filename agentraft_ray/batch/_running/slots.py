@@ -5,8 +5,6 @@ from collections import deque
 
 from agentraft_ray.batch._running.concurrency import AdaptiveConcurrency
 
-__all__ = ["RowSlots"]
-
 _QUEUED_BLOCKS = 2  # One block is read while the previous block takes its slots.
 
 

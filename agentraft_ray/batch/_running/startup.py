@@ -26,8 +26,6 @@ from agentraft_ray.batch._rows.versions import PipelineVersion, count_mixed_rows
 from agentraft_ray.batch._running.commands import BatchCommand
 from agentraft_ray.errors import InvalidConfig, MissingExtra, StoreError
 
-__all__ = ["check_version", "driving", "find_code_risks", "find_name_risks", "note_input"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _MAX_INPUTS = 32  # The number of input locations that a batch remembers.

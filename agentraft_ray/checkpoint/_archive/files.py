@@ -42,21 +42,6 @@ from agentraft_ray.checkpoint._archive.parquet import (
 from agentraft_ray.checkpoint.directories import data_directory
 from agentraft_ray.errors import StoreError
 
-__all__ = [
-    "ArchiveFiles",
-    "FileIndex",
-    "IndexRow",
-    "PageContent",
-    "PageRow",
-    "RunEnd",
-    "encode_file",
-    "encode_page",
-    "expiry_of",
-    "new_name",
-    "open_dataset",
-]
-
-
 _STEM = r"\d{8}T\d{6}Z-(\d+)-[0-9a-f]{8}"
 # A store neither reads nor deletes the files of another format.
 _NAME = re.compile(rf"{_STEM}-v{FORMAT}")

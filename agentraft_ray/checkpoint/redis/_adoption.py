@@ -17,8 +17,6 @@ from agentraft_ray.checkpoint.redis._archived_runs import ArchivedRuns, ArchiveS
 from agentraft_ray.checkpoint.redis._sealed_rows import SealedRows
 from agentraft_ray.limits import MAX_RETENTION_S
 
-__all__ = ["adopt_files", "has_unknown_runs"]
-
 _MAX_SEARCHED_FILES = 256
 
 

@@ -28,8 +28,6 @@ from agentraft_ray.checkpoint._run_store import RunPart
 from agentraft_ray.checkpoint.redis._scripts import Keys, lua
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 
-__all__ = ["Catalog", "CatalogFile", "FileEntry", "Survey"]
-
 _FIELDS_PER_SCRIPT = 1_000
 _FIELDS_PER_SCAN = 10_000
 

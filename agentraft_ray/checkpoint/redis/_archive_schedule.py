@@ -34,8 +34,6 @@ from agentraft_ray.checkpoint.redis._scripts import Keys, lua
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 from agentraft_ray.errors import StoreError, StoreUnavailable
 
-__all__ = ["ArchiveSchedule", "Backlog"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _CHECK_S = 1.0

@@ -32,8 +32,6 @@ from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 from agentraft_ray.errors import ArchiveFileMissing, InvalidConfig, RunExpired, StoreUnavailable
 from agentraft_ray.limits import Limits
 
-__all__ = ["ArchiveSettings", "ArchivedRuns", "archive_settings"]
-
 Listed = tuple[RunPlace, bytes]
 
 _NAMED_RETENTION_S = 365 * 24 * 3600

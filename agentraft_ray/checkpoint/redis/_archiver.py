@@ -55,18 +55,6 @@ from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 from agentraft_ray.errors import ArchiveFileMissing, RunExpired, StoreError, StoreUnavailable
 from agentraft_ray.limits import MAX_RETENTION_S
 
-__all__ = [
-    "CLEANUP_S",
-    "FILE_BYTES",
-    "MAX_RUN_BYTES",
-    "MAX_SEALED_ROW_BYTES",
-    "Archiver",
-    "Exported",
-    "ListedRun",
-    "Metas",
-    "in_thread",
-]
-
 Metas = Callable[[Sequence[str]], Awaitable[list[RunMeta | StoreError | None]]]
 
 

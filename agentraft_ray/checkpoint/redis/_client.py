@@ -31,8 +31,6 @@ from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray.checkpoint.redis._url import TLS_FILES, Target, parse_url
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["AsyncClient", "BlockingClient", "connect"]
-
 AsyncClient = redis.asyncio.Redis | redis.asyncio.RedisCluster
 BlockingClient = redis.Redis | redis.RedisCluster
 

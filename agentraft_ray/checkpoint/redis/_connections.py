@@ -35,19 +35,6 @@ from agentraft_ray._util.display import format_count
 from agentraft_ray.checkpoint.redis._durability import Barrier, promotable_replicas
 from agentraft_ray.errors import DurabilityUnverified
 
-__all__ = [
-    "CALL_ERRORS",
-    "Repair",
-    "Reply",
-    "ServerConnections",
-    "as_lost",
-    "is_foreign_type",
-    "is_full",
-    "pack",
-    "repair_for",
-    "unless_foreign",
-]
-
 CALL_ERRORS = (RedisError, RedisClusterException, OSError)
 """The exceptions of a call that has failed at the server, or on the way there."""
 

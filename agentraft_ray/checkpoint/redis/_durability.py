@@ -19,15 +19,6 @@ from agentraft_ray._util.display import format_count
 from agentraft_ray.checkpoint.redis._client import AsyncClient
 from agentraft_ray.errors import DurabilityUnverified, InvalidConfig
 
-__all__ = [
-    "Barrier",
-    "Durability",
-    "parse_durability",
-    "primary_infos",
-    "promotable_replicas",
-    "verify_durability",
-]
-
 _REPLICATED = re.compile(r"replicated\(\s*([1-9]\d{0,2})\s*\)")
 _MAX_REPLICA_LAG_S = 3  # A healthy replica acknowledges every second.
 

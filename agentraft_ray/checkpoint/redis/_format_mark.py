@@ -15,8 +15,6 @@ from agentraft_ray.checkpoint._key_record import KEY_TABLE
 from agentraft_ray.checkpoint.redis._scripts import Keys
 from agentraft_ray.errors import StoreError
 
-__all__ = ["FormatMark"]
-
 
 class FormatMark:
     """The check of a store's format. It makes no calls once it has seen the mark."""

@@ -33,8 +33,6 @@ from agentraft_ray.checkpoint.redis._scripts import INDEX, TRANSITION, Keys, Op,
 from agentraft_ray.errors import AgentRaftError, StoreUnavailable
 from agentraft_ray.limits import MAX_RETENTION_S
 
-__all__ = ["INDEX_GRACE_S", "CommitTally", "GroupCommit", "Write", "one_write"]
-
 _MAX_BATCH_RUNS = 256  # The maximum number of runs in one group commit.
 _MAX_BATCH_BYTES = 4 * 1024 * 1024
 _MAX_QUEUED_APPENDS = 10_000  # Further appends wait for capacity.

@@ -6,8 +6,6 @@ from agentraft_ray.checkpoint._run_store import ServerMemory
 from agentraft_ray.checkpoint.redis._durability import primary_infos
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 
-__all__ = ["server_memories"]
-
 
 async def server_memories(calls: ServerCalls) -> list[ServerMemory]:
     """Return the memory of each primary, or an empty list if a server does not report it."""

@@ -47,8 +47,6 @@ from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 from agentraft_ray.errors import ArchiveFileMissing, StoreUnavailable
 from agentraft_ray.limits import MAX_RETENTION_S
 
-__all__ = ["PageWriter"]
-
 # The limits of one seal, which holds its logs in memory and deletes its runs in one script.
 _MAX_BYTES = 64 * 1024 * 1024
 _MAX_RUNS = 8_192

@@ -28,8 +28,6 @@ from agentraft_ray.errors import (
     StoreUnavailable,
 )
 
-__all__ = ["StoreRetries", "StoreRetryPolicy"]
-
 _FIRST_PAUSE_S = 0.02
 _LONGEST_PAUSE_S = 1.0
 _SILENCE_S = 2.0  # Longer waits are logged.

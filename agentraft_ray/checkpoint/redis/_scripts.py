@@ -27,40 +27,6 @@ from agentraft_ray.checkpoint._run_store import (
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.errors import ForeignKey, StoreError
 
-__all__ = [
-    "DENIED",
-    "DUE_SWEEPS",
-    "FIELDS",
-    "INDEX",
-    "KEEP_SAVED",
-    "NOTIFY",
-    "PAGE_TABLE",
-    "POINTER",
-    "RELEASE",
-    "RENEW",
-    "REVOKED",
-    "ROW_KEY_CHARS",
-    "SAVE",
-    "TRANSITION",
-    "Keys",
-    "Op",
-    "admit_item",
-    "append_item",
-    "as_store_error",
-    "decode_admission",
-    "decode_answer",
-    "decode_meta",
-    "decode_token",
-    "encode_token",
-    "frame",
-    "frame_list",
-    "lua",
-    "rejection_error",
-    "sha1",
-    "unframe",
-]
-
-
 ROW_KEY_CHARS = 24
 
 _length = struct.Struct(">I").pack

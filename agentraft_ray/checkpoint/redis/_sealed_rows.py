@@ -32,8 +32,6 @@ from agentraft_ray.checkpoint.redis._scripts import PAGE_TABLE, Keys, decode_tok
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 from agentraft_ray.errors import ArchiveFileMissing, StoreError
 
-__all__ = ["SERIES_FIELD", "Lookup", "SealedRows", "SealedRun"]
-
 SERIES_FIELD = "pages"
 """The field of a batch's table that has the series of its pages, once sealing is enabled."""
 

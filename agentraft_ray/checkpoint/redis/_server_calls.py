@@ -33,8 +33,6 @@ from agentraft_ray.checkpoint.redis._url import parse_url
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from agentraft_ray.limits import Limits
 
-__all__ = ["LoopState", "ServerAddress", "ServerCalls"]
-
 _READER_IDLE_S = 1.0  # Idle time before leaving a server that was joined only for reading.
 # The number of owners on one event loop that may wait on their queues. Each needs its own
 # connection.

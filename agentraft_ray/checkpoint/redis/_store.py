@@ -38,9 +38,6 @@ from agentraft_ray.checkpoint.redis._url import parse_url
 from agentraft_ray.errors import ForeignKey, InvalidConfig, MissingExtra, StoreError
 from agentraft_ray.limits import Limits
 
-__all__ = ["RedisCheckpointStore"]
-
-
 _ARCHIVE_CHECK_S = 5.0
 
 

@@ -11,8 +11,6 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["TLS_FILES", "Target", "parse_url", "redact"]
-
 # Matches the query options whose values may be secret.
 _OPTION = re.compile(
     r"([?&](?!(?:db|client_name|username|sentinel_username|ssl_\w+)=)[^=&]*=)[^&]*"

@@ -65,8 +65,6 @@ from agentraft_ray.verifier._base import Verifier
 from agentraft_ray.verifier.calibration import LabelledCase
 from agentraft_ray.verifier.composite import as_verifier
 
-__all__ = ["Audit"]
-
 _SELECTION_RISK = 0.01  # The chance that a random sample of answers counts as selected.
 _NO_FRESH_ROWS = (
     "The sample must have labelled rows that trained no verifier and were not labelled before the "

@@ -25,8 +25,6 @@ from agentraft_ray.evaluation._audit.policies import Policy
 from agentraft_ray.evaluation._audit.report import BoundReport, PolicyResult
 from agentraft_ray.pipeline import ErrorBound
 
-__all__ = ["REVIEW_COST", "LabelledResult", "PolicyOutcomes", "required_results", "risk_of"]
-
 REVIEW_COST = 10.0
 _RISK = 0.1
 _FIRST_RISK = 0.08

@@ -41,8 +41,6 @@ from agentraft_ray.evaluation._audit.grading import RowGrader
 from agentraft_ray.evaluation._audit.rows import AuditReader, entered_value
 from agentraft_ray.evaluation._audit.sample import Sample, SampleStore
 
-__all__ = ["Choice", "ComparisonAudit", "ComparisonItem"]
-
 Choice = Literal["first", "second", "both", "neither"]
 
 

@@ -18,8 +18,6 @@ from agentraft_ray.evaluation._audit.replayer import Replayer
 from agentraft_ray.evaluation._audit.rows import AuditReader
 from agentraft_ray.evaluation._audit.sample import AuditRow, Sample, SampleStore
 
-__all__ = ["MAX_SIZE", "ROWS_PER_WRITE", "Drawing", "has_outcome", "is_outdated", "note_answers"]
-
 MAX_SIZE = 10_000
 _SIZE = 500
 ROWS_PER_WRITE = 50

@@ -10,8 +10,6 @@ from agentraft_ray._util.terminal import table_text
 from agentraft_ray.evaluation._audit.sample import Grades
 from agentraft_ray.evaluation._measurement.report import VerifierReport
 
-__all__ = ["AuditEstimate", "ErrorBreakdown", "count_errors"]
-
 _MAX_LINES = 10
 
 

@@ -29,8 +29,6 @@ from agentraft_ray.client import Client
 from agentraft_ray.evaluation._audit.sample import AuditRow, Grades, Sample
 from agentraft_ray.pipeline import Task
 
-__all__ = ["RowGrader"]
-
 _MAX_CLASS_CHARS = 80
 
 

@@ -46,9 +46,6 @@ from agentraft_ray.verifier._base import Verifier, VerifyInput, nonblocking
 from agentraft_ray.verifier._fleet import uses_fleet
 from agentraft_ray.verifier.calibration._verifier import ScoreLimit
 
-__all__ = ["VoteRecorder"]
-
-
 _RUN_ID = "audit"
 _PASSED = "audit:passed"
 

@@ -11,8 +11,6 @@ from agentraft_ray._util.terminal import table_text
 from agentraft_ray.evaluation._audit.estimate import ErrorBreakdown
 from agentraft_ray.pipeline import ErrorBound
 
-__all__ = ["BoundReport", "PolicyResult"]
-
 
 @dataclass(frozen=True)
 class PolicyResult:

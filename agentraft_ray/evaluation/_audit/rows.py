@@ -34,8 +34,6 @@ from agentraft_ray.verifier._base import VerifyInput
 from agentraft_ray.verifier._prompt import JudgeSources, compact
 from agentraft_ray.verifier.calibration._cases import AUDIT, LabelledCase
 
-__all__ = ["AuditItem", "AuditReader", "entered_value", "origin_of"]
-
 _MAX_GIVEN_CHARS = 100_000
 _KINDS: dict[bool | None, Literal["accept", "reject", "discarded"]] = {
     True: "accept",

@@ -20,8 +20,6 @@ from agentraft_ray._util.identity import digest
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._audit.policies import Candidates, Draw, Replayed
 
-__all__ = ["AuditRow", "Grades", "Judgment", "Ledger", "Sample", "SampleStore"]
-
 Judgment = Literal["right", "wrong", "unsure"]
 
 

@@ -33,8 +33,6 @@ from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier._base import VerifyInput
 from agentraft_ray.verifier.calibration._cases import with_attributes
 
-__all__ = ["StepLog", "StoredReply", "check_children", "check_declared", "read_step"]
-
 
 class StoredReply(NamedTuple):
     """A sample of a vote, or an output with a verdict.

@@ -13,8 +13,6 @@ from agentraft_ray.evaluation._faults.fault import FaultContext
 from agentraft_ray.evaluation._faults.parts import Part, parse_json, parts_of
 from agentraft_ray.evaluation._faults.prose import is_prose, shuffled_copy
 
-__all__ = ["Confusion"]
-
 _WORD = re.compile(r"#?\w+(?:(?:[-.@/:+]|,(?=\d{3}\b))\w+)*")
 _SCALARS = (str, int, float, Decimal, dt.date, UUID)
 _MAX_WORD_CHARS = 100

@@ -22,8 +22,6 @@ from agentraft_ray.evaluation._faults.trials import Catch, TrialRun
 from agentraft_ray.taxonomy import FREE, Cost, CostView, VerdictKind, VerificationResult
 from agentraft_ray.verifier._base import VerifyInput
 
-__all__ = ["Detector", "guard_objections", "outcome_of", "verdict_on"]
-
 
 class Detector:
     """A helper that verifies outputs against a recorded run's task, earlier outputs and calls."""

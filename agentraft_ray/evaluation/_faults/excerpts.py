@@ -7,8 +7,6 @@ from typing import Any
 from agentraft_ray._core.log.sanitize import plain_text
 from agentraft_ray._values.codec import output_as_json
 
-__all__ = ["excerpt", "excerpts"]
-
 _MAX_CHARS = 240
 _CONTEXT_CHARS = 80  # The number of characters to show before the first difference.
 

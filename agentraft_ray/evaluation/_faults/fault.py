@@ -11,8 +11,6 @@ from typing import Any, Final, Literal, get_args
 from agentraft_ray.evaluation._faults.parts import fields_of
 from agentraft_ray.taxonomy import ErrorType
 
-__all__ = ["NOT_APPLICABLE", "Disruption", "Fault", "FaultContext", "FaultSite"]
-
 FaultSite = Literal[
     "step_output",
     "model_response",

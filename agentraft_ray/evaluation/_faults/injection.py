@@ -51,15 +51,6 @@ from agentraft_ray.pipeline import Pipeline, Step, StepContext, Vote
 from agentraft_ray.pipeline._prompt import may_abstain
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = [
-    "Injection",
-    "Safety",
-    "TrialInterceptor",
-    "describe_acting_nodes",
-    "replace_in_record",
-    "without_verifiers",
-]
-
 # How often a call fails in an injected outage. A whole step fails only once, because the run then
 # waits for a second or more.
 _OUTAGE_TRIES = 3

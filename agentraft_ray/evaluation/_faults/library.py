@@ -34,8 +34,6 @@ from agentraft_ray.evaluation._faults.parts import (
 from agentraft_ray.evaluation._faults.prose import is_prose, shuffled_copy
 from agentraft_ray.taxonomy import ErrorType
 
-__all__ = ["FAULTS", "OPTIONAL_FAULTS"]
-
 _Edit = Callable[[Part, FaultContext], Iterable[Any]]
 
 _MAX_TRIES = 12  # The number of replacements to try for one part, since its class may reject them.

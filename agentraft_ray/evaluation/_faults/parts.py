@@ -13,16 +13,6 @@ from agentraft_ray._values.annotations import UNIONS, bare, field_types, is_type
 from agentraft_ray._values.instances import Family, TypeMismatch, builder_of, family_of, splitter_of
 from agentraft_ray._values.validation import TypeValidator
 
-__all__ = [
-    "Part",
-    "alternatives",
-    "fields_of",
-    "leaves_of",
-    "parse_json",
-    "parts_of",
-    "with_fields",
-]
-
 _SEQUENCES = (list, tuple, set, frozenset)
 
 

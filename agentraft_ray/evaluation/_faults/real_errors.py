@@ -24,8 +24,6 @@ from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier._base import VerifyInput
 from agentraft_ray.verifier.calibration._cases import LabelledCase
 
-__all__ = ["ErrorReplay", "WrongOutput"]
-
 _UNNAMED = "step"  # The step of a `LabelledCase` that names none.
 
 

@@ -14,8 +14,6 @@ from agentraft_ray.evaluation._faults.fault import NOT_APPLICABLE
 from agentraft_ray.evaluation._faults.parts import parse_json
 from agentraft_ray.trace import TracedCall
 
-__all__ = ["Callers", "reply_of", "with_reply"]
-
 _OPENING_WORDS = 3
 _API_FIELDS = frozenset("id model name object role status type finish_reason stop_reason".split())
 

@@ -31,8 +31,6 @@ from agentraft_ray.evaluation._faults.trials import Evaluation
 if TYPE_CHECKING:
     import pandas as pd
 
-__all__ = ["EvaluationReport"]
-
 
 class _Saved(msgspec.Struct):
     evaluation: Evaluation

@@ -26,8 +26,6 @@ from agentraft_ray.evaluation._faults.trials import (
     TrialRun,
 )
 
-__all__ = ["Results"]
-
 _MAX_LISTED = 25
 
 

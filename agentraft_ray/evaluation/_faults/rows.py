@@ -69,19 +69,6 @@ from agentraft_ray.evaluation._faults.updates import change_update, visible_part
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import FREE, Cost, CostView
 
-__all__ = [
-    "MAX_ROW_BYTES",
-    "Case",
-    "Coverage",
-    "Experiment",
-    "TaskResult",
-    "TaskStep",
-    "pack",
-    "unconfirmed_text",
-    "unpack",
-]
-
-
 MAX_ROW_BYTES = 64 * 1024 * 1024
 _MAX_LENT_BYTES = 64 * 1024  # Every row stores the values of the tasks that it borrows from.
 _MIN_COMPRESSED_BYTES = 4096

@@ -34,8 +34,6 @@ from agentraft_ray.pipeline._step import ray_options_of
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 from agentraft_ray.verifier._base import Verifier, VerifyInput
 
-__all__ = ["Answer", "NoVerifier", "Sandbox", "SandboxRun", "check_placement"]
-
 Answer = Callable[[str], str | None]
 """A function that returns a human's answer to a question, or None to leave the run waiting."""
 

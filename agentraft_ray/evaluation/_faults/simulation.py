@@ -10,8 +10,6 @@ from agentraft_ray._core.protocol.state.journal import enclosing_paths
 from agentraft_ray.guard._tools import snapshot
 from agentraft_ray.pipeline import StepContext
 
-__all__ = ["SimulatedCall"]
-
 
 @dataclass
 class SimulatedCall:

@@ -36,8 +36,6 @@ from agentraft_ray.evaluation._faults.rows import (
 )
 from agentraft_ray.verifier.calibration._cases import LabelledCase
 
-__all__ = ["StoredRuns"]
-
 
 class StoredRuns:
     """A reader that only copies runs.

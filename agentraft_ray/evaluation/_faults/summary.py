@@ -29,23 +29,6 @@ from agentraft_ray.evaluation._faults.trials import (
 )
 from agentraft_ray.taxonomy import CostView
 
-__all__ = [
-    "CATEGORIES",
-    "OUTCOMES",
-    "CellChange",
-    "Comparison",
-    "EvaluationSummary",
-    "FaultCell",
-    "NodeResult",
-    "Outcomes",
-    "Place",
-    "RateChange",
-    "compare",
-    "is_silent",
-    "summarize",
-]
-
-
 OUTCOMES: Mapping[Mode, tuple[TrialOutcome, ...]] = {
     "full": ("recovered", "stopped", "harmless", "silent"),
     "detect": ("detected", "missed"),

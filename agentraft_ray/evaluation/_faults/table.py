@@ -9,8 +9,6 @@ from agentraft_ray._files.private_files import open_private
 from agentraft_ray.batch._columns.schema import arrow, arrow_type
 from agentraft_ray.evaluation._faults.trials import Trial
 
-__all__ = ["tables_of", "write_parquet"]
-
 _CHUNK_ROWS = 4_000
 _TEXTS = "id task_id step child node category site call caller argument".split()
 _TEXTS += "fault error_type before after".split()

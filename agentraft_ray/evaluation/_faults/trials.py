@@ -7,23 +7,6 @@ from typing import Literal
 from agentraft_ray.evaluation._faults.fault import FaultSite
 from agentraft_ray.taxonomy import CostView
 
-__all__ = [
-    "Catch",
-    "Category",
-    "CleanRun",
-    "Evaluation",
-    "Forecast",
-    "Mode",
-    "RealError",
-    "Trial",
-    "TrialOutcome",
-    "TrialRun",
-    "category_of",
-    "owner_name",
-    "parts_at",
-    "place_name",
-]
-
 TrialOutcome = Literal[
     "recovered", "stopped", "harmless", "silent", "inconclusive", "detected", "missed"
 ]

@@ -11,8 +11,6 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray.evaluation._faults.fault import NOT_APPLICABLE
 from agentraft_ray.evaluation._faults.parts import fields_of, with_fields
 
-__all__ = ["change_update", "recorded_update", "visible_part"]
-
 _COMMAND_FIELDS = {"graph", "update", "resume", "goto"}
 _INTERNAL_KEYS = ("__goto__", "__graph__")
 

@@ -11,8 +11,6 @@ from agentraft_ray._values.content import fields_of
 from agentraft_ray.evaluation._measurement.report import Label, Scored
 from agentraft_ray.verifier._base import is_empty
 
-__all__ = ["label_folds", "table_scores"]
-
 _FOLDS = 10
 _PRIOR_OUTPUTS = 4  # A rate is smoothed as if this many further outputs had the overall rate.
 

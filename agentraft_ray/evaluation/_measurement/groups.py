@@ -7,8 +7,6 @@ from agentraft_ray._values.comparison import canonical_bytes
 from agentraft_ray.batch._quality.trained_rows import content_keys
 from agentraft_ray.verifier.calibration._cases import LabelledCase
 
-__all__ = ["groups_of"]
-
 
 def groups_of(cases: Sequence[LabelledCase], id_columns: Collection[str | None] = ()) -> list[str]:
     """Return each case's declared group, or else a digest of its sources.

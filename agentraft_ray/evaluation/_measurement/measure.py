@@ -21,8 +21,6 @@ from agentraft_ray.verifier.calibration._cases import LabelledCase, read_cases
 from agentraft_ray.verifier.calibration._measurement import verify_cases
 from agentraft_ray.verifier.composite import as_verifier
 
-__all__ = ["measure_scores", "measure_verifier"]
-
 
 async def measure_verifier(
     verifier: VerifierLike,

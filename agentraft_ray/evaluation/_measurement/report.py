@@ -15,17 +15,6 @@ from agentraft_ray._util.plots import check_plot
 from agentraft_ray._util.terminal import table_text
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = [
-    "CHANCE",
-    "MIN_GROUPS",
-    "Label",
-    "Ranking",
-    "Scored",
-    "VerifierReport",
-    "auroc",
-    "build_report",
-]
-
 CHANCE = 0.5
 """The AUROC of scores that know nothing."""
 

@@ -24,8 +24,6 @@ from agentraft_ray._values.shapes import Shape
 from agentraft_ray.evaluation._training.class_examples import ClassData, Example
 from agentraft_ray.pipeline._prompt import SPOT_CHECK_SHARE, TRAINED, may_abstain
 
-__all__ = ["StageResult", "choose_stage"]
-
 _MIN_LABELS = 300
 _MAX_DIFFERING_SHARE = 0.05
 _RISK = 0.05

@@ -54,8 +54,6 @@ from agentraft_ray.evaluation._training.sources import (
 from agentraft_ray.evaluation._training.stored_labels import batches_of, mark_trained
 from agentraft_ray.taxonomy import MAX_SCORE
 
-__all__ = ["TrainingResult", "train", "train_verifier"]
-
 _Path = str | os.PathLike[str]
 
 # With fewer right outputs, the threshold would often stop twice the intended share, or almost none.

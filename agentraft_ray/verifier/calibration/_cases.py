@@ -20,16 +20,6 @@ from agentraft_ray.pipeline._prompt import PromptText
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier._base import VerifyInput
 
-__all__ = [
-    "AUDIT",
-    "UNLABELLED",
-    "LabelledCase",
-    "numbered_cases",
-    "placeholder_step",
-    "read_cases",
-    "with_attributes",
-]
-
 AUDIT = "audit"
 """The origin of a label from an audit or a known answer."""
 

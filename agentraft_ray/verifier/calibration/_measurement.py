@@ -13,8 +13,6 @@ from agentraft_ray.verifier._model_waits import ask_when_ready
 from agentraft_ray.verifier.calibration._cases import LabelledCase
 from agentraft_ray.verifier.composite import as_verifier
 
-__all__ = ["verifier_at", "verify_cases"]
-
 _DEADLINE_S = 120.0
 
 

@@ -15,8 +15,6 @@ from agentraft_ray.verifier._base import Verifier, VerifyInput, nonblocking, set
 from agentraft_ray.verifier._calling import ask, ask_now
 from agentraft_ray.verifier._combined import CombinedVerifier
 
-__all__ = ["ScoreLimit"]
-
 
 class ScoreLimit(CombinedVerifier):
     """A verifier that also rejects the passed outputs whose score is above a certified threshold.

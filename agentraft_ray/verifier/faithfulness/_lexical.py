@@ -21,17 +21,6 @@ from agentraft_ray.verifier._function_words import (
 )
 from agentraft_ray.verifier._terms import content_terms, stem, words
 
-__all__ = [
-    "BIAS",
-    "WEIGHTS",
-    "Features",
-    "ScoredSentence",
-    "is_translation",
-    "output_score",
-    "score_sentences",
-    "sentence_risk",
-]
-
 # Only this many sentences count, because a sum over all sentences would reject every long output.
 _COUNTED_SENTENCES = 5
 # The total risk that gives a score of 0.5. About a tenth of correct outputs exceed it.

@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from agentraft_ray._serving.settings import EngineSettings
     from agentraft_ray.verifier.vllm._model_verifier import ModelVerifier
 
-__all__ = ["FaithfulnessVerifier"]
 
 _MAX_QUOTED_CHARS = 200
 _ON_VLLM = "vllm:"

@@ -36,8 +36,6 @@ from agentraft_ray.verifier.grounding._support import (
 )
 from agentraft_ray.verifier.grounding._vocabulary import CURRENCIES, PERCENT, POINTS, conversions
 
-__all__ = ["Arithmetic", "Claim"]
-
 _MAX_GUESSES = 64
 _MAX_CALCULATIONS = 200  # The maximum number of calculations to check in one text.
 # The number of recently computed values to remember, because a claim may repeat them.

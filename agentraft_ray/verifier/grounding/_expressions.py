@@ -9,16 +9,6 @@ from typing import NamedTuple, Union
 from agentraft_ray.verifier.grounding._mentions import ANY_UNIT, Mention
 from agentraft_ray.verifier.grounding._vocabulary import PERCENT
 
-__all__ = [
-    "Calculation",
-    "Node",
-    "Operation",
-    "calculations",
-    "evaluate",
-    "operands_of",
-    "parts_of",
-]
-
 _MAX_TOKENS = 120
 # The number of words allowed next to an operand, as in "$636 million in cash + ...".
 _MAX_LABEL_WORDS = 4

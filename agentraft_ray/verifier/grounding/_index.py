@@ -29,8 +29,6 @@ from agentraft_ray.verifier.grounding._mentions import (
 from agentraft_ray.verifier.grounding._support import counted_noun
 from agentraft_ray.verifier.grounding._vocabulary import PERCENT, vocabulary
 
-__all__ = ["SHARE", "Index", "Row", "indexes_of", "is_number", "number_in_data", "words_of"]
-
 SHARE = frozenset(("share",))
 """The unit of a fraction between 0 and 1."""
 

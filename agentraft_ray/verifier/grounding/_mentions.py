@@ -15,23 +15,6 @@ from typing import Any, NamedTuple
 from agentraft_ray._values.content import pieces, to_nfc
 from agentraft_ray.verifier.grounding._vocabulary import CURRENCIES, fold_word, size_of, vocabulary
 
-__all__ = [
-    "ANY_UNIT",
-    "COMMON_WORDS",
-    "MIN_PHONE_DIGITS",
-    "UNCASED",
-    "Day",
-    "Mention",
-    "decimal_mark_of",
-    "declared_scales",
-    "detect_language",
-    "exact",
-    "has_am_or_pm",
-    "ignoring_decimal_errors",
-    "mentions",
-    "readable",
-]
-
 Day = tuple[int | None, int | None, int | None]
 """A date as (year, month, day). Parts that the text omits are None."""
 

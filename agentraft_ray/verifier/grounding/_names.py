@@ -15,14 +15,6 @@ from agentraft_ray.verifier.grounding._sources import Sources
 from agentraft_ray.verifier.grounding._support import Support
 from agentraft_ray.verifier.grounding._vocabulary import fold_word, names_of_place, vocabulary
 
-__all__ = [
-    "has_name",
-    "is_name_field",
-    "unknown_identifiers",
-    "unknown_names",
-    "unsupported_quotations",
-]
-
 _WORD = re.compile(r"[^\W_]+(?:['\u2019&-][^\W_]+)*")
 _TITLES = frozenset(
     (

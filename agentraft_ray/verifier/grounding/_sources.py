@@ -33,8 +33,6 @@ from agentraft_ray.verifier.grounding._vocabulary import (
     vocabulary,
 )
 
-__all__ = ["Sources", "last_digit", "rounding_range"]
-
 _MAX_MOMENTS = 8
 # The limit on (date, duration) pairs. With more, too many dates would be explained by chance.
 _MAX_OFFSETS = 24

@@ -13,8 +13,6 @@ from agentraft_ray.verifier.grounding._index import Index
 from agentraft_ray.verifier.grounding._mentions import decimal_mark_of, exact
 from agentraft_ray.verifier.grounding._vocabulary import fold_word, vocabulary
 
-__all__ = ["is_spelled"]
-
 _ISO_DATE = re.compile(r"\d{4}-\d\d-\d\d")
 _DECIMAL = re.compile(r"-?(?:0|[1-9]\d*)\.\d+")
 _SHORT_YEARS = range(1950, 2050)

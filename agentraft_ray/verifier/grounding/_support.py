@@ -7,18 +7,6 @@ from itertools import takewhile
 from agentraft_ray.verifier.grounding._mentions import ANY_UNIT, COMMON_WORDS, Mention
 from agentraft_ray.verifier.grounding._vocabulary import CURRENCIES, PERCENT, fold_word, vocabulary
 
-__all__ = [
-    "Support",
-    "counted_noun",
-    "is_cell",
-    "is_decrease",
-    "is_rule_of_thumb",
-    "sign_support",
-    "stems_of",
-    "subject_of",
-    "unit_support",
-]
-
 
 class Support(IntEnum):
     """How well the sources support a value, name or quotation in an output."""

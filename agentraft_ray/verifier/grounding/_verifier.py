@@ -65,8 +65,6 @@ from agentraft_ray.verifier.grounding._spellings import is_spelled
 from agentraft_ray.verifier.grounding._support import Support, is_rule_of_thumb
 from agentraft_ray.verifier.grounding._vocabulary import CURRENCIES, vocabulary
 
-__all__ = ["GroundingVerifier", "given_to"]
-
 _MAX_CHARS = 2_000_000  # even the slowest text of this size is processed within a minute
 # Smaller numbers in words count as claims only if they have a unit, unlike "one of two reasons".
 _MAX_SMALL_WORD_VALUE = 12

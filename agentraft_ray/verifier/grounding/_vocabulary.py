@@ -14,19 +14,6 @@ import msgspec
 
 from agentraft_ray._util.extras import require_extra
 
-__all__ = [
-    "CURRENCIES",
-    "PERCENT",
-    "POINTS",
-    "Vocabulary",
-    "conversions",
-    "fold_word",
-    "names_of_place",
-    "size_of",
-    "vocabulary",
-]
-
-
 DATA = Path(__file__).with_name("data")
 
 MAIN_CURRENCIES = (

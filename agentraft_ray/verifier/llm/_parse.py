@@ -12,8 +12,6 @@ from agentraft_ray._providers.responses.reasoning import without_reasoning
 from agentraft_ray._values.content import strict_json
 from agentraft_ray.errors import ErrorType
 
-__all__ = ["MAX_REPLY_CHARS", "Judgement", "ParseFailure", "parse_reply"]
-
 MAX_REPLY_CHARS = 200_000
 # The size limit for malformed JSON. It is low because repairing is slower than parsing.
 _MAX_REPAIRED_CHARS = 10_000

@@ -26,8 +26,6 @@ from agentraft_ray.verifier._prompt import LABELS, PASS
 from agentraft_ray.verifier.vllm._prompts import Prompter
 from agentraft_ray.verifier.vllm._published import JudgeForm, form_of
 
-__all__ = ["JudgeModel", "open_judge"]
-
 _PASSES = {PASS, "NONE", "OK"}
 _SUM_TOLERANCE = 0.02
 

@@ -57,8 +57,6 @@ from agentraft_ray.verifier.vllm._spans import (
     span_verdict,
 )
 
-__all__ = ["ModelVerifier"]
-
 _MIN_TIMEOUT_S = 0.001
 
 

@@ -22,8 +22,6 @@ from agentraft_ray.verifier._prompt import compact
 from agentraft_ray.verifier._trace_sources import DOUBTFUL, sources_in, without_hints
 from agentraft_ray.verifier.vllm._prompts import Prompter
 
-__all__ = ["SpanQuestion", "UnreadableOutput", "build_question", "output_text", "span_verdict"]
-
 _MAX_CHARS = 2_000_000  # A longer text is not even tokenized.
 _MIN_REPEATED_CHARS = 100  # A prompt does not repeat an input of this length.
 _MAX_QUOTED_SPANS = 3

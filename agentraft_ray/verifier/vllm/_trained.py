@@ -8,8 +8,6 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier.vllm._judge import open_judge
 from agentraft_ray.verifier.vllm._model_verifier import ModelVerifier
 
-__all__ = ["TrainedVerifier"]
-
 
 class TrainedVerifier(ModelVerifier):
     """A verifier that runs a small model from ``agentraft verifier train`` on this process's CPU.

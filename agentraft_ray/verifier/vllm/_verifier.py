@@ -12,8 +12,6 @@ from agentraft_ray.verifier.vllm._judge import open_judge
 from agentraft_ray.verifier.vllm._model_verifier import ModelVerifier
 from agentraft_ray.verifier.vllm._prompts import MAX_WINDOWS
 
-__all__ = ["VLLMVerifier"]
-
 
 class VLLMVerifier(ModelVerifier):
     """A verifier that scores each output with a self-hosted model on vLLM.

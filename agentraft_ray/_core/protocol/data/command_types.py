@@ -6,27 +6,6 @@ which the log keeps in records of their own.
 
 import msgspec
 
-__all__ = [
-    "AddParent",
-    "Amended",
-    "Answer",
-    "Approve",
-    "BaseCommand",
-    "Cancel",
-    "Deny",
-    "Edit",
-    "Ending",
-    "Endorse",
-    "LoggedCommand",
-    "OutputCommand",
-    "Pick",
-    "Release",
-    "ReviewCommand",
-    "SentBack",
-    "UnreadableCommand",
-    "Wake",
-]
-
 
 class BaseCommand(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The base class of all commands. A run applies a command once for each `id`."""

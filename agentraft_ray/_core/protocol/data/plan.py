@@ -18,20 +18,6 @@ from agentraft_ray.errors import AgentRaftError, InvalidPipeline
 from agentraft_ray.limits import OnBreakerOpen, OnUndecided
 from agentraft_ray.taxonomy import APPROVAL_NOT_NEEDED, Cost
 
-__all__ = [
-    "UNNAMED",
-    "BudgetSpec",
-    "Plan",
-    "PlanSpec",
-    "Policies",
-    "Stage",
-    "StepSpec",
-    "fingerprint_of",
-    "identifying_part",
-    "plan_of",
-    "stage_with_new_voters",
-]
-
 UNNAMED = "pipeline"
 """The name of a pipeline that was not given one."""
 

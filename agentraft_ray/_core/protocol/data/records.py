@@ -47,41 +47,6 @@ from agentraft_ray._util.outages import Outage
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.taxonomy import Cost, FailureCause
 
-__all__ = [
-    "AttemptFailed",
-    "AttemptRejected",
-    "AttemptStarted",
-    "CallRecorded",
-    "CallsEstimated",
-    "CallsForgotten",
-    "CheckRequested",
-    "ChildCharged",
-    "CommandTaken",
-    "CommitBlamed",
-    "CostBooked",
-    "CostReported",
-    "DecisionApplied",
-    "DecisionDeferred",
-    "FieldsCounted",
-    "OutputProposed",
-    "OwnerClaimed",
-    "Recheck",
-    "Record",
-    "RolledBack",
-    "RunAdmitted",
-    "RunFinished",
-    "RunParked",
-    "RunReopened",
-    "RunResumed",
-    "SampleKept",
-    "SampleRecorded",
-    "StepCommitted",
-    "certificate_with_remarks",
-    "decode_record",
-    "decode_task",
-    "encode_record",
-]
-
 
 class _Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The base class of all records."""

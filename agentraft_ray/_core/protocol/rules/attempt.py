@@ -16,8 +16,6 @@ from agentraft_ray._core.protocol.data.waits import Wait
 from agentraft_ray._util.outages import Outage
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 
-__all__ = ["EXTERNAL_WAIT_PHASES", "PERMIT_PHASES", "Attempt", "Phase", "RunningEffect"]
-
 
 class Phase(Enum):
     """The phase of an attempt. Each value describes the event that the attempt waits for.

@@ -37,17 +37,6 @@ from agentraft_ray._core.protocol.state.run_state import Effect, RunState
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.taxonomy import FREE, ErrorType
 
-__all__ = [
-    "hold",
-    "notice_undone",
-    "on_children_stopped",
-    "on_commit_read",
-    "recall",
-    "resolve",
-    "roll_back",
-    "started_effects",
-]
-
 _MAX_LISTED_EFFECTS = 50
 _UNDONE = Finding(
     f"{BLAME}an undone effect",

@@ -13,25 +13,6 @@ from agentraft_ray._core.protocol.rules.attempt import Attempt
 from agentraft_ray._core.protocol.rules.run import Run
 from agentraft_ray.taxonomy import FREE, Allowance, Cost
 
-__all__ = [
-    "BATCH_RESOURCES",
-    "UNPRICED",
-    "allowance",
-    "batch_shortfall",
-    "batch_stop",
-    "changes_total",
-    "fail",
-    "find_exceeded_limit",
-    "find_used_up_limit",
-    "limits_spending",
-    "note_usage",
-    "reserve",
-    "share",
-    "shortfall",
-    "spent_cost",
-    "within_batch",
-]
-
 BATCH_RESOURCES = ("batch_tokens", "batch_usd")
 UNPRICED = (
     "A call with an unknown price exhausts any budget in dollars. Set the model's price with "

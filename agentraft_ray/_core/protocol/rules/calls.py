@@ -62,18 +62,6 @@ from agentraft_ray._core.protocol.state.journal import WHOLE_STEP, Journal
 from agentraft_ray._core.protocol.state.run_state import Effect, RunState
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 
-__all__ = [
-    "await_answers",
-    "build_replay",
-    "called_late",
-    "effect_status",
-    "find_draft",
-    "forget_after_failure",
-    "forget_causes",
-    "on_step_called",
-    "withdraw_outdated_questions",
-]
-
 _INTERRUPTIONS = frozenset({FailureCause.TIMED_OUT, FailureCause.WORKER_LOST})
 
 

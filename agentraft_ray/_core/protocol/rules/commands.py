@@ -35,8 +35,6 @@ from agentraft_ray._core.protocol.state.waits import OpenWait, find_wait, object
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import VerificationResult
 
-__all__ = ["end_wait", "take_command", "unapplied_decisions"]
-
 _PHASES = {"running": Phase.GATE, "failure": Phase.GATE, "output": Phase.APPROVAL}
 
 

@@ -38,26 +38,6 @@ from agentraft_ray._util.identity import is_experiment_run
 from agentraft_ray._util.outages import Outage
 from agentraft_ray.taxonomy import FREE, FailureCause, VerificationResult
 
-__all__ = [
-    "fail_attempt",
-    "on_count_returned",
-    "on_keys_returned",
-    "on_permit_denied",
-    "on_permit_granted",
-    "on_probe_denied",
-    "on_probe_granted",
-    "on_question_answered",
-    "on_step_asked",
-    "on_step_raised",
-    "on_step_returned",
-    "on_worker_lost",
-    "open_attempt",
-    "probe_service",
-    "request_permit",
-    "resume_step",
-    "wake",
-]
-
 _MAX_LAST_ERROR_CHARS = 2_000
 _MAX_PROBE_DELAY_S = 0.5
 _HALF_DELAY_ATTEMPTS = 20

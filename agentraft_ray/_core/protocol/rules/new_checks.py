@@ -22,8 +22,6 @@ from agentraft_ray._core.protocol.state.run_state import RunState
 from agentraft_ray._util.verdicts import with_findings
 from agentraft_ray.taxonomy import ErrorType, VerdictKind, VerificationResult, score_of
 
-__all__ = ["blame", "blame_for_replacement", "is_settled", "needs_review", "with_standing"]
-
 
 def is_settled(state: RunState, step: int, output: bytes) -> bool:
     """Return True if the output is the step's commit, and no reviewer's value waits to apply."""

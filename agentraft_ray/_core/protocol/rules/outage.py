@@ -15,18 +15,6 @@ from agentraft_ray._core.protocol.state.history import StepHistory
 from agentraft_ray._util.outages import SCOPE, Outage
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = [
-    "end_outage",
-    "next_verifier_retry_at",
-    "note",
-    "open_breaker",
-    "pause_s",
-    "scope",
-    "spread_retry",
-    "wait",
-    "wait_until",
-]
-
 _MIN_PAUSE_S = 1.0
 _MAX_PAUSE_S = 60.0
 # The pause is this fraction of the outage so far. The end of a short outage is then noticed

@@ -33,8 +33,6 @@ from agentraft_ray._core.protocol.state.run_state import RunState
 from agentraft_ray._util.identity import OwnerToken, digest_of_parts
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["EFFECT_GRACE_S", "Encrypt", "Run"]
-
 EFFECT_GRACE_S = 30.0
 """How long a run waits for the result of an effect whose attempt has ended, in seconds."""
 

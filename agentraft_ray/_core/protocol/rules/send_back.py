@@ -11,8 +11,6 @@ from agentraft_ray._core.protocol.data.messages import SendBack
 from agentraft_ray._core.protocol.state.run_state import RunState
 from agentraft_ray._core.protocol.state.waits import find_wait
 
-__all__ = ["applies", "may_accuse", "must_wait"]
-
 
 def may_accuse(state: RunState, step: int) -> bool:
     """Return True if a step is unfinished, and takes no part in an unresolved blame."""

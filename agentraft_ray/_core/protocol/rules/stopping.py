@@ -13,8 +13,6 @@ from agentraft_ray._core.protocol.data.messages import StopChildren
 from agentraft_ray._core.protocol.rules.attempt import Attempt, Phase
 from agentraft_ray._core.protocol.rules.run import Run
 
-__all__ = ["await_effects", "end_attempts", "stop"]
-
 _POLL_S = 0.05
 _STOPPED_PHASES = (Phase.STOPPING, Phase.READING, Phase.BLAME)
 

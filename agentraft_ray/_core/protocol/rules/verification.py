@@ -69,28 +69,6 @@ from agentraft_ray.taxonomy import (
     score_of,
 )
 
-__all__ = [
-    "certify",
-    "commit",
-    "correct",
-    "on_findings_returned",
-    "on_keys_compared",
-    "on_timeout",
-    "on_verdict_returned",
-    "on_verifier_failed",
-    "pass_to_human",
-    "propose_again",
-    "reject",
-    "request_pick",
-    "resume",
-    "retry_verifier",
-    "stop_retrying_verifier",
-    "verify",
-    "verify_again",
-    "verify_replacement",
-]
-
-
 _MAX_DETAIL_CHARS = 500
 _MAX_NAMED_FIELDS = 5
 _MAX_ERROR_CHARS = 300

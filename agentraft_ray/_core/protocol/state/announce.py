@@ -26,8 +26,6 @@ from agentraft_ray._core.protocol.state.nodes import visit_status
 from agentraft_ray._core.protocol.state.run_state import RunState
 from agentraft_ray._core.protocol.state.trace import status_of
 
-__all__ = ["announcements"]
-
 
 def announcements(state: RunState, record: Record, position: int) -> list[Announce]:
     """Return the events for the record at `position`. `state` must already include the record."""

@@ -10,8 +10,6 @@ from msgspec.structs import replace
 from agentraft_ray._core.protocol.data.values import ErrorInfo
 from agentraft_ray._core.protocol.data.waits import Wait
 
-__all__ = ["describe_ending", "without_review"]
-
 # The phrases with which the protocol quotes a decision. A child's text can be part of its parent's,
 # and logs store these texts, so they are recognized here instead of being built differently.
 _REVIEW = re.compile(

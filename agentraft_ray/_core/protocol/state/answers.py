@@ -26,8 +26,6 @@ from agentraft_ray._core.protocol.data.values import (
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["MODEL_SEPARATOR", "AnswerLedger", "combine_answers", "stage_name", "watch_key"]
-
 MODEL_SEPARATOR = " + "
 """The text between the models that gave one answer."""
 

@@ -12,8 +12,6 @@ from agentraft_ray._core.protocol.state.nodes import find_latest_visit, node_nam
 from agentraft_ray._core.protocol.state.run_state import RunState
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
 
-__all__ = ["BlameTarget", "find_obstacle", "resolve_blame"]
-
 _MAX_LISTED_NAMES = 20
 
 

@@ -18,8 +18,6 @@ import msgspec
 from agentraft_ray._core.protocol.data.messages import OutputKey
 from agentraft_ray._core.protocol.data.values import EffectAnswer, EffectRef, HumanDecision
 
-__all__ = ["Decisions", "describe", "describe_objection"]
-
 
 class Decisions(msgspec.Struct, gc=False):
     """The decisions that apply to a run.

@@ -18,18 +18,6 @@ from agentraft_ray._core.protocol.data.values import EffectAnswer, HumanDecision
 from agentraft_ray._core.protocol.state.effect_questions import OUTCOMES
 from agentraft_ray._util.identity import digest, digest_of_parts
 
-__all__ = [
-    "answers_to",
-    "as_decision",
-    "call_content",
-    "child_source",
-    "current_id",
-    "select_effects",
-    "selection_problem",
-    "undoing",
-    "with_sources",
-]
-
 _NO_OUTPUT = Payload(digest(b""), 0, b"")
 _MAX_NAMED_EFFECTS = 20
 

@@ -12,20 +12,6 @@ from agentraft_ray._core.protocol.data.values import EffectRef, OutcomeAnswer
 from agentraft_ray._core.protocol.data.waits import abbreviate
 from agentraft_ray._util.identity import digest_of_parts
 
-__all__ = [
-    "MAX_LISTED_EFFECTS",
-    "OUTCOMES",
-    "describe_call",
-    "differing",
-    "earlier_effect_question",
-    "is_about_outcome",
-    "meanings",
-    "output_content",
-    "rollback_question",
-    "unknown_effect_question",
-    "unknown_effect_question_id",
-]
-
 MAX_LISTED_EFFECTS = 200
 OUTCOMES: dict[str, OutcomeAnswer] = {"yes": "happened", "no": "absent", "error": "failed"}
 """The answers to the question whether an effect has happened."""

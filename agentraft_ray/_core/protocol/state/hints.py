@@ -12,8 +12,6 @@ from agentraft_ray._core.protocol.state.history import REPEAT_NOTICE
 from agentraft_ray._core.protocol.state.run_state import RunState
 from agentraft_ray.taxonomy import REPETITION_NOTICE
 
-__all__ = ["StepHint", "as_remark", "hint_for", "is_remark", "notes_for", "text_of_notes"]
-
 _SEVERAL_NOTES = (
     "Follow all of these notes from reviewers. The oldest comes first. If two contradict each "
     "other, follow the later one."

@@ -11,8 +11,6 @@ from agentraft_ray._util.outages import Outage
 from agentraft_ray._util.verdicts import plain_name
 from agentraft_ray.taxonomy import MAX_SCORE, FailureCause
 
-__all__ = ["MEMORY", "REPEAT_NOTICE", "STEP_VERIFIER", "BlamedOutput", "StepHistory", "culprit_of"]
-
 STEP_VERIFIER = "step"
 """The verifier name for a model's reply that the step itself could not use."""
 MEMORY = "memory"

@@ -28,21 +28,6 @@ from agentraft_ray._core.protocol.data.values import Certificate
 from agentraft_ray._core.protocol.state.history import STEP_VERIFIER
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 
-__all__ = [
-    "AGREED",
-    "AT_ONCE",
-    "BY_HUMAN",
-    "NO_REPLY",
-    "REDRAWN",
-    "RETRIED",
-    "ROLLBACK",
-    "STOPPED",
-    "UNCOVERED",
-    "UNKNOWN_REPLY",
-    "FirstReply",
-    "Impact",
-]
-
 AT_ONCE = "at once"
 AGREED = "agreed"
 RETRIED = "retried"

@@ -16,15 +16,6 @@ from agentraft_ray._core.protocol.data.records import CallRecorded
 from agentraft_ray._core.protocol.state.trace import TraceEntry, entries_from
 from agentraft_ray._util.identity import digest_of_parts
 
-__all__ = [
-    "CLARIFICATION",
-    "SEGMENT_BYTES",
-    "WHOLE_STEP",
-    "Journal",
-    "enclosing_paths",
-    "repeat_id",
-]
-
 CLARIFICATION = b"means:"
 """The prefix of the id of a question that asks whether an earlier answer meant yes or no."""
 

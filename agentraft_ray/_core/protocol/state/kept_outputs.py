@@ -17,8 +17,6 @@ from agentraft_ray._core.protocol.data.records import (
 from agentraft_ray._core.protocol.data.values import OnReject
 from agentraft_ray._core.protocol.state.run_state import RunState
 
-__all__ = ["KeptOutputs", "has_other_checks", "kept_outputs"]
-
 
 @dataclass(frozen=True, slots=True)
 class KeptOutputs:

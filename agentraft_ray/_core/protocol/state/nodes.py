@@ -15,8 +15,6 @@ from agentraft_ray._core.protocol.data.records import CallRecorded
 from agentraft_ray._core.protocol.data.values import BLAME_OF_NODE
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["NodeVisit", "find_latest_visit", "node_key", "node_name", "visit_status"]
-
 _VISIT_NUMBER = re.compile(r"#(\d{1,9})(?=$|/|\[\d+\])")
 _VISIT_SUFFIX = re.compile(r"#\d{1,9}(?:\[\d+\])?(?=$|/)")
 

@@ -11,8 +11,6 @@ from agentraft_ray._core.protocol.state.journal import Journal
 from agentraft_ray._core.protocol.state.votes import Poll
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["PendingCheck", "StepProgress"]
-
 
 class PendingCheck(msgspec.Struct, gc=False):
     """A stored output that its step's new verifiers have not passed yet.

@@ -23,15 +23,6 @@ from agentraft_ray._core.protocol.state.run_state import RunState
 from agentraft_ray._util.identity import is_batch_run
 from agentraft_ray.errors import FingerprintMismatch
 
-__all__ = [
-    "ReleaseRefusal",
-    "changed_between",
-    "find_refusal",
-    "has_fixed_plan",
-    "join_changes",
-    "plan_for_claim",
-]
-
 _USE_ORIGINAL = "Resume it with the original pipeline, or fork it."
 _KEEP_OLD_RELEASE = (
     "Continue the run with a release that has what it was submitted with. To drop a step, check or "

@@ -61,9 +61,6 @@ from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, digest, 
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["REOPENED", "Effect", "RunState", "digest_of_task", "reject_copy"]
-
-
 COMMITTED = 1
 MAX_CONTEXT_STEPS = 256  # The nearest ancestors that count as the input of a step.
 DIGEST_FIELD = struct.Struct("32s")  # Slicing a bytearray takes more than twice as long.

@@ -8,8 +8,6 @@ from agentraft_ray._core.protocol.state.impact import AT_ONCE, STOPPED, UNKNOWN_
 from agentraft_ray._core.protocol.state.run_state import RunState
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["MAX_OUTPUT_BYTES", "RunTotals"]
-
 MAX_OUTPUT_BYTES = 16 * 1024
 
 

@@ -14,17 +14,6 @@ from agentraft_ray._core.protocol.data.records import CallRecorded, SampleRecord
 from agentraft_ray._util.identity import digest
 from agentraft_ray.trace import CallStatus
 
-__all__ = [
-    "EMPTY_TRACE",
-    "Trace",
-    "TraceEntry",
-    "entries_from",
-    "entry_of",
-    "reused_entries",
-    "select",
-    "status_of",
-]
-
 
 class _HasPosition(Protocol):
     @property

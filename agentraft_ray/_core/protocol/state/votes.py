@@ -20,16 +20,6 @@ from agentraft_ray._core.protocol.data.values import CandidateFinding, Payload, 
 from agentraft_ray._core.protocol.data.waits import abbreviate
 from agentraft_ray._core.protocol.state.trace import TraceEntry, reused_entries
 
-__all__ = [
-    "Candidate",
-    "Poll",
-    "StageOutcome",
-    "count_stage",
-    "describe_unusable",
-    "missing_votes",
-    "needs_field_count",
-]
-
 _MAX_ERRORS = 5
 
 

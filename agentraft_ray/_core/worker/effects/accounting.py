@@ -42,8 +42,6 @@ from agentraft_ray._util.identity import child_record_id
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.readable import as_json
 
-__all__ = ["Accounting", "NewCall"]
-
 
 class NewCall(NamedTuple):
     """An effect or child run that has not started before.

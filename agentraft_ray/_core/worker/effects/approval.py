@@ -15,8 +15,6 @@ from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.readable import as_json
 from agentraft_ray.taxonomy import MAX_HINT_CHARS
 
-__all__ = ["REFUSAL_HINT", "CallApproval"]
-
 REFUSAL_HINT = "A reviewer refused it."
 _NO_RULE = ""  # The question is asked only because of an earlier refusal.
 

@@ -14,8 +14,6 @@ from agentraft_ray._core.worker.journal.scopes import Scope
 from agentraft_ray._util.identity import effect_key
 from agentraft_ray.errors import RunExpired, RunNotFound
 
-__all__ = ["EffectCatalog"]
-
 
 class EffectCatalog:
     """A cache of the effects that one execution of a step has read. Runs on the host's event loop.

@@ -56,8 +56,6 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.pipeline import Task
 
-__all__ = ["ChildCall"]
-
 _MAX_REVIVALS = 5
 
 

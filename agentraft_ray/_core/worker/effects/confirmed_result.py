@@ -11,8 +11,6 @@ from agentraft_ray._core.worker.journal.questions import AnswerForm
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.errors import AgentRaftError, OutputMismatch
 
-__all__ = ["ask_for_result", "build_result_question"]
-
 _ADVICE_WITHOUT_TYPE = (
     " The function has no return type, so enter text or JSON, or null if it returns nothing."
 )

@@ -11,8 +11,6 @@ from agentraft_ray._core.worker.journal.execution import Execution
 from agentraft_ray._core.worker.journal.scopes import Scope
 from agentraft_ray.errors import NonRetryableError
 
-__all__ = ["Gate"]
-
 
 class Gate:
     """A queue that runs a step's guarded effects one at a time, and limits its blocked calls.

@@ -8,8 +8,6 @@ from agentraft_ray._core.worker.effects.identity import EffectSpec
 from agentraft_ray._core.worker.journal.call import CallOutcome, CallSpec, StepCall
 from agentraft_ray.errors import CallFailed
 
-__all__ = ["FollowedEffect", "OmittedEffect"]
-
 
 class OmittedEffect(StepCall):
     """An effect that returns the interceptor's result, and is neither checked nor recorded."""

@@ -39,8 +39,6 @@ from agentraft_ray.pipeline._task import stored_enums
 from agentraft_ray.pipeline._visit import FOLDER
 from agentraft_ray.trace import TracedCall
 
-__all__ = ["InputsWriter", "NodeCall", "NodeInputs", "NodeSpec", "VisitResult"]
-
 # Smaller inputs stay in the child's own log, which saves a record in the parent's log.
 _MAX_LOGGED_BYTES = 4_096
 

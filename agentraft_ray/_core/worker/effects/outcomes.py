@@ -9,14 +9,6 @@ from agentraft_ray._util.outages import Outage, causes_of, http_response_of, out
 from agentraft_ray.errors import CallFailed, EffectNotPerformed
 from agentraft_ray.taxonomy import FaultKind
 
-__all__ = [
-    "Failure",
-    "classify_failure",
-    "declares_not_performed",
-    "describe_cause",
-    "find_response",
-]
-
 # A 503 does not qualify, because a proxy may send it after the service has acted.
 _NOT_SENT = (
     FaultKind.CONNECTION,

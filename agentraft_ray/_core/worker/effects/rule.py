@@ -8,8 +8,6 @@ children. Otherwise a human is asked.
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
-__all__ = ["Facts", "Obstacles", "decide"]
-
 
 class Facts(NamedTuple):
     """The state of one earlier effect, as seen from a new call or from the step's return.

@@ -34,8 +34,6 @@ from agentraft_ray.guard import GuardTrace, Read, RuleVerdict
 from agentraft_ray.taxonomy import FREE, MAX_HINT_CHARS
 from agentraft_ray.trace import TracedCall
 
-__all__ = ["RuleCheck"]
-
 _log = logging.getLogger("agentraft_ray")
 
 _MAX_NAME_CHARS = 200

@@ -9,8 +9,6 @@ from agentraft_ray._core.worker.journal.execution import Execution
 from agentraft_ray._core.worker.journal.scopes import Scope
 from agentraft_ray.errors import NonRetryableError
 
-__all__ = ["Siblings", "as_predecessor"]
-
 
 class Siblings:
     """The calls of `ctx.run` in one execution. The coroutines run on the host's event loop.

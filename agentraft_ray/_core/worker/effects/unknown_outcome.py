@@ -20,8 +20,6 @@ from agentraft_ray._core.worker.journal.asking import wait_for_answer
 from agentraft_ray._core.worker.journal.scopes import Scope
 from agentraft_ray._util.tracebacks import CAUSE_SEPARATOR
 
-__all__ = ["ask_for_outcome", "was_asked"]
-
 
 def was_asked(history: EffectHistory, effect: StartedEffect) -> bool:
     """Return True if the question about an effect's latest execution is open or answered."""

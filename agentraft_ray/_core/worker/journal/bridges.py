@@ -23,8 +23,6 @@ from agentraft_ray._util.blocking import is_async, maybe_await, run_blocking
 from agentraft_ray._util.running_step import has_event_loop
 from agentraft_ray.pipeline import StepContext
 
-__all__ = ["AttemptOver", "Bridge", "HostLoop", "Threads"]
-
 
 class AttemptOver(BaseException):
     """Raised in step code that makes a call after its attempt has ended.

@@ -5,8 +5,6 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any, NoReturn
 
-__all__ = ["DeferredCancellation"]
-
 
 class DeferredCancellation:
     """A holder for a task's cancellation, which delays it until a call has an outcome.

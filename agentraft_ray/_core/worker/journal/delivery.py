@@ -9,8 +9,6 @@ from itertools import takewhile
 from agentraft_ray._core.protocol.data.messages import ReplayEntry
 from agentraft_ray._util.iterations import after_iterations
 
-__all__ = ["IDLE_TICK_S", "DeliveryOrder"]
-
 IDLE_TICK_S = 0.05
 """The interval of the timer that measures idle time, in seconds.
 

@@ -7,8 +7,6 @@ from agentraft_ray._core.protocol.data.messages import CallEvent
 from agentraft_ray._files.shared_content import Reference, SharedContent, refer_to_content
 from agentraft_ray._util.identity import digest
 
-__all__ = ["DocumentWriter"]
-
 
 class DocumentWriter:
     """The writer of each document that an execution shares. See `_files.shared_content`.

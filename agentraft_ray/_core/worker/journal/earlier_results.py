@@ -15,8 +15,6 @@ from agentraft_ray._core.protocol.data.records import CallRecorded
 from agentraft_ray._core.worker.journal.bridges import HostLoop
 from agentraft_ray.errors import RunExpired, RunNotFound
 
-__all__ = ["EarlierResults"]
-
 
 class _Execution(Protocol):
     host: HostLoop

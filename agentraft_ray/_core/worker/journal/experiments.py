@@ -34,16 +34,6 @@ from agentraft_ray.guard import RuleVerdict
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Pipeline, StepContext
 
-__all__ = [
-    "ExperimentInterceptor",
-    "call_key",
-    "child_place",
-    "create_interceptor",
-    "reject_unconfirmed",
-    "stop_in",
-    "unconfirmed_tool",
-]
-
 # The reasons of stored rows are matched against these texts, so they must not change.
 _UNCONFIRMED_TOOL = "an experiment cannot call the unconfirmed tool"
 _UNKNOWN_RECEIPT = "an experiment cannot imitate the effect"

@@ -34,17 +34,6 @@ from agentraft_ray.errors import (
     OutputUndecided,
 )
 
-__all__ = [
-    "cause_ids",
-    "culprit_in",
-    "decode_failure",
-    "encode_failure",
-    "explicit_causes",
-    "inner_paths_of",
-    "is_final",
-]
-
-
 _MAX_DEPTH = 8
 _MAX_ATTRIBUTE_BYTES = 64 * 1024
 _SCALARS = (str, bytes, int, float, bool, type(None), Decimal, UUID, date, datetime, timedelta)

@@ -19,16 +19,6 @@ from agentraft_ray.guard import RuleVerdict
 from agentraft_ray.pipeline import Pipeline, StepContext
 from agentraft_ray.taxonomy import Cost
 
-__all__ = [
-    "BUILT_IN_READS",
-    "ChangedArguments",
-    "InjectedError",
-    "InterceptedCall",
-    "Interceptor",
-    "Substitute",
-    "default_stub",
-]
-
 BUILT_IN_READS = frozenset({"now", "random"})
 """The names under which `StepContext.now` and `StepContext.random` are recorded."""
 

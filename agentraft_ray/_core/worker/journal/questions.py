@@ -9,8 +9,6 @@ from agentraft_ray._core.log.sanitize import plain_text
 from agentraft_ray._core.protocol.data.calls import Question
 from agentraft_ray._values.annotations import complete_classes
 
-__all__ = ["AnswerForm", "checked_question"]
-
 _MAX_OPTIONS = 100
 _MAX_SCHEMA_CHARS = 4_000
 

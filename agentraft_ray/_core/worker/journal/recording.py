@@ -21,23 +21,6 @@ from agentraft_ray.errors import OutputNotEncodable
 from agentraft_ray.limits import Limits
 from agentraft_ray.trace import BlockedAction, TracedCall, TraceKind
 
-__all__ = [
-    "ToolReport",
-    "TraceSpec",
-    "bound_arguments",
-    "encode_actions",
-    "encode_arguments",
-    "encode_leniently",
-    "encode_node_calls",
-    "encode_view",
-    "has_mask",
-    "is_lasting",
-    "lasting",
-    "payload_of",
-    "tolerating_errors",
-]
-
-
 _log = logging.getLogger("agentraft_ray")
 
 

@@ -13,8 +13,6 @@ from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["Scope", "agent_step", "current_scope"]
-
 _counting = threading.RLock()  # a step may call from several threads
 
 
