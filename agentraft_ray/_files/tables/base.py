@@ -4,13 +4,14 @@ import contextlib
 import re
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from compression.zstd import ZstdError
 from typing import IO, Any, NamedTuple
 from xml.etree.ElementTree import ParseError
 
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
 # pyarrow.ArrowInvalid is a ValueError, and a wrong checksum raises OSError.
-DAMAGE = (ValueError, EOFError, zlib.error, OSError, ParseError)
+DAMAGE = (ValueError, EOFError, zlib.error, ZstdError, OSError, ParseError)
 
 _TOTAL = re.compile(r"(?i)\s*((grand )?totals?|sum|(gesamt)?summe|gesamt(ergebnis)?):?\s*")
 _AMOUNT = re.compile(r"([-+\d\s.,'%$€£()]|EUR|USD|GBP|CHF)+")

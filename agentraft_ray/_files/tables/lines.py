@@ -4,10 +4,10 @@ import contextlib
 import gzip
 import io
 from collections.abc import Iterator
+from compression import zstd
 from typing import IO, Any
 
 from agentraft_ray._files.tables.base import TableFile
-from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.text_files import open_text
 
 MAX_LINE_CHARS = 64 * 1024**2
@@ -50,10 +50,8 @@ def read_lines(file: TableFile, newline: str = "\n") -> Iterator[str]:
 
 
 def _decompress(raw: IO[bytes], name: str) -> Any:
+    start = raw.peek(2) if isinstance(raw, io.BufferedReader) else None
     if name.lower().endswith(_ZSTANDARD):
-        # Unlike `compression.zstd`, pyarrow accepts an empty shard.
-        with importing_extra("Reading Zstandard files", "batch"):
-            import pyarrow as pa  # noqa: PLC0415
-        return pa.CompressedInputStream(raw, "zstd")
-    has_magic = isinstance(raw, io.BufferedReader) and raw.peek(2).startswith(_GZIP_MAGIC)
+        return raw if start == b"" else zstd.ZstdFile(raw)  # An empty shard has no frame.
+    has_magic = start is not None and start.startswith(_GZIP_MAGIC)
     return gzip.GzipFile(fileobj=raw) if has_magic or is_compressed(name) else raw

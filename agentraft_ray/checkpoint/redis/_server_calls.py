@@ -41,8 +41,6 @@ _QUEUE_BATCH = 1_000
 _MAX_ARCHIVE_READS = 4
 # Connections that reads must leave free: for the writer, the durability check, and leases.
 _RESERVED = 3
-_CANCEL_AGAIN_S = 0.02
-_RELEASE_ITERATIONS = 20
 
 
 @dataclass(slots=True)
@@ -353,43 +351,18 @@ class ServerCalls:
 
 
 async def _await_cancellable[T](call: Callable[..., Awaitable[T]], *args: Any) -> T:
-    """Make a redis-py call without letting it swallow a cancellation.
-
-    redis-py uses `asyncio.wait_for`, which before Python 3.12 swallows a cancellation that arrives
-    together with the reply (CPython issue 86296). The cancelling task would then wait forever. In a
-    separate task, the call can swallow only that task's cancellation.
-    """
-
-    # Make the call inside the task. `xread` creates two nested coroutines, and a task that is
-    # cancelled before it starts would leave the inner one unawaited.
-    async def run() -> tuple[T] | Exception:
-        try:
-            return (await call(*args),)
-        except Exception as error:  # noqa: BLE001 - asyncio logs an error that follows a cancellation
-            return error
-
-    task = asyncio.create_task(run())
+    """Make a redis-py call. An error while it is being cancelled must not cause a retry."""
+    task = asyncio.current_task()
+    assert task is not None
+    cancellations = task.cancelling()
     try:
-        result = await asyncio.shield(task)
-    except asyncio.CancelledError:
-        await _cancel(task)
+        return await call(*args)
+    except Exception as error:
+        if task.cancelling() > cancellations:
+            raise asyncio.CancelledError from error
+        if isinstance(error, RuntimeError):
+            raise as_lost(error) from None
         raise
-    if isinstance(result, RuntimeError):
-        raise as_lost(result) from None
-    if isinstance(result, Exception):
-        raise result
-    return result[0]
-
-
-async def _cancel(task: asyncio.Task[Any]) -> None:
-    """Cancel a call until it ends. A blocking read that has swallowed it would wait for seconds."""
-    while task.cancel():
-        await asyncio.wait([task], timeout=_CANCEL_AGAIN_S)
-        # On a busy loop, the timer may expire while the call is still releasing its connection.
-        for _ in range(_RELEASE_ITERATIONS):
-            if task.done():
-                return
-            await asyncio.sleep(0)
 
 
 async def _closing(*connections: ServerConnections) -> AsyncGenerator[None]:
