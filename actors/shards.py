@@ -140,8 +140,10 @@ class ShardWatch:
         A release that starts receives the waiting runs of all others.
         """
         now = time.monotonic()
-        previous = min((self._scanned_at.get(it.identity, now) for it in pipelines), default=now)
-        self._scanned_at |= {it.identity: now for it in pipelines}
+        previous = min(
+            (self._scanned_at.get(pipeline.identity, now) for pipeline in pipelines), default=now
+        )
+        self._scanned_at |= {pipeline.identity: now for pipeline in pipelines}
 
         def is_retired(old: LoadedPipeline) -> bool:
             scanned_at = self._scanned_at.get(old.identity, -math.inf)

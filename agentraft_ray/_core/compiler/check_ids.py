@@ -94,7 +94,7 @@ def check_names(step: Step, general: Verifier) -> tuple[str, ...]:
 
     default = RulesVerifier().identity
     leaves = _list_leaves(step, general)
-    names = [it.name for it in leaves if not it.is_judge and it.identity != default]
+    names = [leaf.name for leaf in leaves if not leaf.is_judge and leaf.identity != default]
     for key, node in step._nodes.items():
         [inner] = node.block
         approvals = ["approval"] if inner.needs_approval or inner.approve_before else []
@@ -114,7 +114,7 @@ def _list_leaves(step: Step, general: Verifier) -> list[Verifier]:
 
 def judges_identity(verifier: Verifier) -> str:
     """Return the identity of a verifier without its checks, or "" if it has no judge."""
-    return ", ".join(_without_checks(it) for it in members_of(verifier) if it.is_judge)
+    return ", ".join(_without_checks(member) for member in members_of(verifier) if member.is_judge)
 
 
 def _without_checks(verifier: Verifier) -> str:
@@ -247,7 +247,9 @@ class _Description:
         # A field that the check only reads may have a setter, and is still a setting.
         state = _assigned_by(methods) | (_assigned_by(others) - _named_by(methods))
         # The identity of a built-in base class has its settings, without keys and local paths.
-        state |= _assigned_by(it for it in constructors if not _is_own(it))
+        state |= _assigned_by(
+            constructor for constructor in constructors if not _is_own(constructor)
+        )
         fields = self._describe_by_name(_without(instance_fields(instance), state))
         return self._methods([*methods, *constructors]), fields
 
@@ -330,9 +332,9 @@ def _reachable_methods(kind: type, entries: Iterable[str]) -> list[FunctionType]
 
 
 def _named_by(methods: Iterable[FunctionType]) -> set[str]:
-    codes = [code for it in methods for code in code_objects(inspect.unwrap(it).__code__)]
+    codes = [code for method in methods for code in code_objects(inspect.unwrap(method).__code__)]
     return {name for code in codes for name in code.co_names}
 
 
 def _assigned_by(methods: Iterable[FunctionType]) -> set[str]:
-    return {name for it in methods for name in assigned_names(inspect.unwrap(it).__code__)}
+    return {name for method in methods for name in assigned_names(inspect.unwrap(method).__code__)}

@@ -219,7 +219,7 @@ class CompiledPipeline:
     @cached_property
     def _pilot(self) -> CompiledPipeline | None:
         """The pipeline without its first stages, or None if it has none."""
-        versions = {name: it.pilot for name, it in self.versions.items() if it.pilot}
+        versions = {name: version.pilot for name, version in self.versions.items() if version.pilot}
         if not versions or (pipeline := pilot_of(self.pipeline)) is None:
             return None
         plan = plan_of_pipeline(pipeline, self.verifier, self.settings)
@@ -334,7 +334,7 @@ class CompiledPipeline:
             if prompt := block[position]._prompt:
                 checks.append(prompt.check_names)
             earlier = sorted(plan.ancestors(position)) if checks else ()
-            steps = {plan.name(it): types[it] for it in earlier}
+            steps = {plan.name(index): types[index] for index in earlier}
             try:
                 for check in checks:
                     check(steps, task.inputs)
@@ -413,7 +413,7 @@ def _fits_type(declared: OutputType, request: VerifyInput) -> VerificationResult
 
 
 def _judges_of_children(pipeline: Pipeline) -> Iterator[str]:
-    for child in (child_pipeline(it) for step in pipeline.block for it in step.children):
+    for child in (child_pipeline(child) for step in pipeline.block for child in step.children):
         yield from map(_own_identity, child.block)
         yield from _judges_of_children(child)
 

@@ -61,7 +61,7 @@ def check_independent(pipeline: Pipeline, general: Verifier | None) -> None:
         own = None if step.verifier is None else as_verifier(step.verifier)
         verifiers = [verifier for verifier in (general, own) if verifier is not None]
         members = (member for verifier in verifiers for member in leaves_of(verifier))
-        models = {it.class_model for it in members if isinstance(it, _ClassVerifier)}
+        models = {member.class_model for member in members if isinstance(member, _ClassVerifier)}
         for name, stage in stages.items():
             if stage.identity in models:
                 raise InvalidConfig(

@@ -197,7 +197,9 @@ class _Reader:
             first = len(self.functions)
             self._add(value, is_called=True)
             self.entry_points.update(found.__name__ for found in self.functions[first:][:1])
-        if any("declared_settings" in getattr(it, "__dict__", ()) for it in self._seen.values()):
+        if any(
+            "declared_settings" in getattr(value, "__dict__", ()) for value in self._seen.values()
+        ):
             self.entry_points.clear()  # The first function of an agent is one of its tools.
 
     def list_modules(self) -> Iterator[str]:

@@ -111,7 +111,7 @@ def _body_of(item: object) -> object:
     """Return the instructions of a function, and the strings bound to it, such as a model name."""
     if not inspect.isfunction(item):
         return None
-    texts = [it for it in _parameters_of(item) if isinstance(it, str)]
+    texts = [parameter for parameter in _parameters_of(item) if isinstance(parameter, str)]
     return instructions_of(item.__code__), texts
 
 
@@ -153,15 +153,15 @@ def bound_digests(
 def _child_limits(step: Step, retry: RetryPolicy) -> list[str]:
     return sorted(
         short_digest(
-            it.name,
+            inner.name,
             retry.max_retries,
-            it.max_retries,
-            it.max_errors,
-            it.timeout_s,
-            _child_limits(it, retry),
+            inner.max_retries,
+            inner.max_errors,
+            inner.timeout_s,
+            _child_limits(inner, retry),
         )
         for child in step.children
-        for it in child_pipeline(child).block
+        for inner in child_pipeline(child).block
     )
 
 
@@ -206,7 +206,7 @@ def _version(
     survey = _Survey([step.fn])
     settings = survey.settings(step, output, general)
     own = _Survey([step.fn])
-    children = sorted(own.child(child_pipeline(it)) for it in step.children if step.vote)
+    children = sorted(own.child(child_pipeline(child)) for child in step.children if step.vote)
     prompt = own.function(step.fn), step.goal, step.version, *children, *_voter_weights(step)
     return StepVersion(
         settings,
@@ -390,7 +390,9 @@ def _parameters_of(function: object) -> list[object]:
     fields = getattr(getattr(function, "__self__", function), "__dict__", {})
     values += [value for name, value in fields.items() if not name.startswith("_")]
     return [
-        it for it in values if isinstance(it, tuple | frozenset) or plain_constant(it) is not None
+        value
+        for value in values
+        if isinstance(value, tuple | frozenset) or plain_constant(value) is not None
     ]
 
 

@@ -42,7 +42,7 @@ async def fork_child(
     # Only an equal task completes an interrupted copy, and a new task has a random id.
     task = replace(child.record(compiled.limits), id=origin.task.id, follows_dropped=True)
     if not task.notes:  # Keep the notes that no reviewer has removed since.
-        remaining = tuple(it for it in origin.task.notes if it in revision.parent_notes)
+        remaining = tuple(note for note in origin.task.notes if note in revision.parent_notes)
         task = replace(task, notes=remaining)
     has_new_note = child.notes not in ((), origin.task.notes)  # It needs no retry.
     # A rollback of the last step keeps its stage and its used retries.
@@ -74,13 +74,19 @@ async def fork_child(
     elif not is_revised and (names := revision.changed | revision.outdated):
         if revision.keeps_hint and not task.hint:
             task = replace(task, hint=origin.task.hint, notes=task.notes or origin.task.notes)
-        done = {origin.plan.name(it) for it in range(origin.plan.size) if origin.is_committed(it)}
+        done = {
+            origin.plan.name(index)
+            for index in range(origin.plan.size)
+            if origin.is_committed(index)
+        }
         changed = {
             step
             for step in range(plan.size)
             if plan.step(step).name in names or plan.name(step) not in done
         }
-        at = next((it for it in sorted(changed) if changed.isdisjoint(plan.ancestors(it))), at)
+        at = next(
+            (index for index in sorted(changed) if changed.isdisjoint(plan.ancestors(index))), at
+        )
     elif revision.blame:
         commit = await logs.record(origin.run_id, origin.position(at))
         assert isinstance(commit, StepCommitted)
@@ -98,8 +104,12 @@ async def fork_child(
         committed = filter(origin.is_committed, range(origin.plan.size))
         outputs = [source_digest(origin, step, origin.output_digest(step)) for step in committed]
         known = {decision.id for decision in own}
-        undone = [add_sources(origin, it) for it in revision.undone]
-        undone += [with_sources(it, outputs) for it in revision.led_to if it.id not in known]
+        undone = [add_sources(origin, decision) for decision in revision.undone]
+        undone += [
+            with_sources(decision, outputs)
+            for decision in revision.led_to
+            if decision.id not in known
+        ]
         own += tuple(replace(decision, step=0) for decision in undone)
         return await decisions_for_child(logs, child.task.parent, child.replaced, plan, own)
 

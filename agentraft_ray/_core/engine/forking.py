@@ -208,7 +208,8 @@ class Sharing:
             for position, record in enumerate(self._records)
             if isinstance(record, RolledBack)
             and any(
-                it == record.suspect or origin.plan.depends_on(it, record.suspect) for it in parents
+                parent == record.suspect or origin.plan.depends_on(parent, record.suspect)
+                for parent in parents
             )
         ]
         start = max(inputs, default=0) + 1
@@ -450,9 +451,13 @@ async def fork(
     # A refused action may move to the parent or to another child. With new keys, the fork's
     # children will not even know the children that they replace.
     inner = await decisions_of_children(logs, origin, plan)
-    known = {it.id for it in decisions}
+    known = {decision.id for decision in decisions}
     decisions = (
-        *(it for it in inner if (new_keys or it.action) and it.id not in known),
+        *(
+            decision
+            for decision in inner
+            if (new_keys or decision.action) and decision.id not in known
+        ),
         *decisions,
     )
     spans = tracing()
@@ -545,7 +550,7 @@ async def copy_finished_run(logs: RunLogs, run_id: str, new_id: str) -> FoldedLo
     state = await logs.fold(new_id)
     assert state.copy_of is not None
     records = records[: state.copy_of[1]]
-    *_, last = (it for it in records if isinstance(it, OwnerClaimed | RunReopened))
+    *_, last = (record for record in records if isinstance(record, OwnerClaimed | RunReopened))
     token = OwnerToken(last.epoch, last.owner)
     await _copy(logs, run_id, records[state.index :], state, meta.token, token)
     return FoldedLog(state, records)
@@ -871,7 +876,11 @@ def _with_decisions(
     kept = set(filter(fork.has_commit, fork.decisions.by_step))
     if "decisions" in admitted.discards:
         return replace(admitted, decisions=mark_discarded(admitted.decisions, kept))
-    if objections := [it for it in fork.objections() if it.about != "label" or not keeps_labels]:
+    if objections := [
+        objection
+        for objection in fork.objections()
+        if objection.about != "label" or not keeps_labels
+    ]:
         other = objections[0]
         raise FingerprintMismatch(
             f"run {origin!r} cannot be forked at this step, because a reviewer has "

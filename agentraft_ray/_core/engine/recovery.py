@@ -164,7 +164,11 @@ def choose_pipeline[P: _HasPlan](submitted: Plan, pipelines: Iterable[P]) -> P |
 
 def find_pipeline[P: _HasPlan](state: RunState, pipelines: Iterable[P]) -> P | None:
     """Return the closest pipeline that may continue a run without a request, or None."""
-    able = (it for it in pipelines if not find_refusal(state, it.plan, is_requested=False))
+    able = (
+        pipeline
+        for pipeline in pipelines
+        if not find_refusal(state, pipeline.plan, is_requested=False)
+    )
     return choose_pipeline(state.submitted_plan, able)
 
 

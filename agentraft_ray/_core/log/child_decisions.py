@@ -40,7 +40,11 @@ async def decisions_for_child(
         state = await logs.fold(parent)
         refusals = (item for item in state.decisions.refusals("action") if item.id not in known)
         found += tuple(replace(item, step=plan.size - 1) for item in refusals)
-        answers = {it.id: it for at in state.ready for it in state.decisions.child_answers(at)}
+        answers = {
+            decision.id: decision
+            for at in state.ready
+            for decision in state.decisions.child_answers(at)
+        }
         found += tuple(
             replace(item, step=step)
             for item in answers.values()

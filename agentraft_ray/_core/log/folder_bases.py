@@ -73,7 +73,11 @@ class RunBlobs:
                 # A fork with another task may keep outputs that refer to its origin's task.
                 origin = first.forked_from[0] if first.forked_from else ""
                 if len(found) < _MAX_SEARCHED_RUNS:
-                    found += [it for it in (first.task.parent, origin) if it and it not in found]
+                    found += [
+                        run_id
+                        for run_id in (first.task.parent, origin)
+                        if run_id and run_id not in found
+                    ]
 
 
 class RunKeeper:

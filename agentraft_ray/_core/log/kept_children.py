@@ -26,7 +26,10 @@ async def is_kept(logs: RunLogs, run_id: str, rerun: Rerun) -> bool:
     except RunNotFound, RunExpired:
         return False
     if (
-        any(it.has_acted and (it.is_over or not it.is_child) for it in state.effects.values())
+        any(
+            effect.has_acted and (effect.is_over or not effect.is_child)
+            for effect in state.effects.values()
+        )
         or await _has_human_value(logs, state, records)
         or (rerun is Rerun.PLAIN_CODE and _has_called_model(state, records))
     ):
@@ -41,12 +44,16 @@ async def is_kept(logs: RunLogs, run_id: str, rerun: Rerun) -> bool:
 
 async def _has_human_value(logs: RunLogs, state: RunState, records: list[Record]) -> bool:
     """Return True if a human has accepted an output or answered, even if the run still waits."""
-    taken = (it.command for it in records if isinstance(it, CommandTaken) and it.applied)
-    if state.decisions.chosen or any(isinstance(it, Answer) and not it.is_default for it in taken):
+    taken = (
+        record.command for record in records if isinstance(record, CommandTaken) and record.applied
+    )
+    if state.decisions.chosen or any(
+        isinstance(command, Answer) and not command.is_default for command in taken
+    ):
         return True
     pending = await logs.store.inbox(state.run_id) if state.finished is None else ()
     commands = (command_event(state.run_id, command, logs.cipher) for command in pending)
-    return any(isinstance(it, Answer | Approve | Pick | Edit) for it in commands)
+    return any(isinstance(command, Answer | Approve | Pick | Edit) for command in commands)
 
 
 def _has_called_model(state: RunState, records: list[Record]) -> bool:

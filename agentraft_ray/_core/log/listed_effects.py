@@ -27,7 +27,7 @@ def shown_arguments(arguments: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _parts(outer: StartedEffect, effects: Iterable[StartedEffect]) -> list[StartedEffect]:
-    candidates = [it for it in effects if it.within]
+    candidates = [effect for effect in effects if effect.within]
     found = {outer.ref.id: outer}
     while new := {
         inner.ref.id: inner
@@ -40,10 +40,16 @@ def _parts(outer: StartedEffect, effects: Iterable[StartedEffect]) -> list[Start
 
 def outermost(effects: Sequence[StartedEffect]) -> list[StartedEffect]:
     """Return the effects that stand, except the parts of an effect that has happened."""
-    performed = [it for it in effects if it.action.status == "succeeded"]
-    nested = [it for it in effects if it.within]
+    performed = [effect for effect in effects if effect.action.status == "succeeded"]
+    nested = [effect for effect in effects if effect.within]
     parts = {part.ref.id for outer in performed for part in _parts(outer, nested)}
-    return list({it.ref.id: it for it in effects if it.stands and it.ref.id not in parts}.values())
+    return list(
+        {
+            effect.ref.id: effect
+            for effect in effects
+            if effect.stands and effect.ref.id not in parts
+        }.values()
+    )
 
 
 def to_listed_effect(effect: StartedEffect, others: Iterable[StartedEffect] = ()) -> ListedEffect:
@@ -66,7 +72,7 @@ async def read_listed(
 ) -> tuple[ListedEffect, ...]:
     """Return a run's effects that stand. See `CallReader.read_effects` for `ids`."""
     effects = await CallReader(logs.store, logs.cipher, state.run_id).read_effects(state, ids)
-    nested = [it for it in effects if it.within]
+    nested = [effect for effect in effects if effect.within]
     return tuple(to_listed_effect(effect, nested) for effect in outermost(effects))
 
 
@@ -112,7 +118,7 @@ async def abandoned_effects(
 
 def _of_other_steps(state: RunState, child: str, effects: list[StartedEffect]) -> set[str]:
     """Return the effects without an answer that belong to other steps than the child run's."""
-    own = {it.step for it in state.started_children.values() if it.run_id == child}
+    own = {started.step for started in state.started_children.values() if started.run_id == child}
     answered = {answer.effect.id for answer in state.decisions.effect_answers}
     known = state.started_children | state.effects
     return {
@@ -145,15 +151,15 @@ async def dropped_effects(
             # A child that runs again may leave an effect to a sibling, as in a shifted list.
             forked = {key for key, child in state.started_children.items() if child.generation}
             effects += [
-                it
-                for it in await reader.read_effects(state, forked - released)
-                if not it.has_holder
+                effect
+                for effect in await reader.read_effects(state, forked - released)
+                if not effect.has_holder
             ]
             distant = _of_other_steps(state, run_id, effects)
             found += [
-                it._replace(is_of_other_step=it.ref.id in distant)
-                for it in effects
-                if it.ref.lineage not in own and it.ref.id not in taken
+                effect._replace(is_of_other_step=effect.ref.id in distant)
+                for effect in effects
+                if effect.ref.lineage not in own and effect.ref.id not in taken
             ]
             run_id = parent
             own.add(state.lineage_root)

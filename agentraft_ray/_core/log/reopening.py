@@ -182,7 +182,9 @@ async def mark_undone(logs: RunLogs, run_id: str, effects: Collection[str], by: 
     listed = await read_listed(logs, state)
     if known:
         started = await CallReader(logs.store, logs.cipher, run_id).read_effects(state)
-        reversed_names = {it.action.name for it in started if it.action.status == "undone"}
+        reversed_names = {
+            effect.action.name for effect in started if effect.action.status == "undone"
+        }
         for effect in listed:  # A repeated command must not mark the replacement too.
             name = effect.call.name
             if name in given and name in reversed_names:
@@ -190,7 +192,7 @@ async def mark_undone(logs: RunLogs, run_id: str, effects: Collection[str], by: 
                     f"run {run_id}: an effect named {name!r} is already undone. If you have also "
                     "reversed another effect with that name, pass its id from `agentraft show`."
                 )
-        known |= reversed_names - {it.call.name for it in listed}
+        known |= reversed_names - {effect.call.name for effect in listed}
     if given:  # The effects inside a given effect are undone with it.
         known |= {ref.id for effect in select_effects(listed, given) for ref in effect.inner}
     if not (names := [name for name in given if not (isinstance(name, str) and name in known)]):
@@ -242,7 +244,7 @@ def _check_is_retryable(state: RunState) -> None:
             "steps.",
             run_id=run_id,
         )
-    if labels := [it for it in state.objections() if it.about == "label"]:
+    if labels := [objection for objection in state.objections() if objection.about == "label"]:
         raise AgentRaftError(
             f"run {run_id} cannot continue. {describe_objection(labels[0])} Fork it at that step, "
             "or retry its row with the batch.",

@@ -171,7 +171,10 @@ class RunLogs:
             )
         except StoreError as error:
             return [copy.copy(error) for _ in pending]
-        runs = [msgspec.structs.replace(it.new, retention=found[it.new.run_id]) for it in pending]
+        runs = [
+            msgspec.structs.replace(write.new, retention=found[write.new.run_id])
+            for write in pending
+        ]
         if not any(one.task.blobs for one in pending):
             return await self.store.admit_many(runs)
         answers = []
@@ -476,7 +479,10 @@ class RunLogs:
         }
         for group in in_round_trips(run_ids, metas.__getitem__):
             logs = await self.store.read_first(group, MAX_READ_RECORDS)
-            yield [await self._fold_log(it, logs.get(it, []), metas[it]) for it in group]
+            yield [
+                await self._fold_log(run_id, logs.get(run_id, []), metas[run_id])
+                for run_id in group
+            ]
 
     async def _fold_log(self, run_id: str, log: Sequence[bytes], meta: RunMeta) -> FoldedLog:
         state = RunState(run_id)
@@ -690,8 +696,8 @@ def find_conflict(state: RunState, task: TaskRecord, plan: Plan) -> RunIdConflic
     if state.finished is None:
         refusal = find_refusal(state, plan, is_requested=False)
     elif not any(
-        _is_same_pipeline(state.run_id, it.spec, plan.spec)
-        for it in (state.submitted_plan, state.plan)
+        _is_same_pipeline(state.run_id, candidate.spec, plan.spec)
+        for candidate in (state.submitted_plan, state.plan)
     ):
         refusal = ReleaseRefusal(changed_between(state.submitted_plan, plan), _GIVE_OWN_ID)
     if is_same(task, state.task):

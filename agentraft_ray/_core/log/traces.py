@@ -139,9 +139,9 @@ def _as_reported(effect: StartedEffect, state: RunState) -> Action:
     if not (action.is_kept or (state.skippable_before and has_succeeded and is_unused)):
         return action
     answers = [
-        it.kind
-        for it in state.decisions.effect_answers
-        if it.effect.id == ref.id and it.call not in ref.via
+        answer.kind
+        for answer in state.decisions.effect_answers
+        if answer.effect.id == ref.id and answer.call not in ref.via
     ]
     return dataclasses.replace(action, is_kept=answers[-1:] != ["same"])
 
@@ -352,7 +352,11 @@ class CallReader:
     async def actions(self, state: RunState, cache: ActionCache | None = None) -> list[Action]:
         """Return the effects and blocked calls of the run and its descendants, by start time."""
         found = await self._with_descendants(await self._own_actions(state), cache)
-        started = [_as_reported(it, state) for it in found.started if it.record.details is not None]
+        started = [
+            _as_reported(effect, state)
+            for effect in found.started
+            if effect.record.details is not None
+        ]
         return sorted([*found.unperformed, *started], key=lambda action: action.started_at)
 
     async def read_effects(
@@ -365,7 +369,7 @@ class CallReader:
         """
         own = await self._own_actions(state)
         if ids is not None:
-            own = own._replace(started=[it for it in own.started if it.ref.key in ids])
+            own = own._replace(started=[effect for effect in own.started if effect.ref.key in ids])
         return (await self._with_descendants(own, None)).started
 
     async def unlogged_cost(self, state: RunState, cache: ActionCache | None = None) -> RunCost:
@@ -403,7 +407,9 @@ class CallReader:
                     if isinstance(meta, Exception):
                         raise meta
                     metas.append(meta)
-            if time.monotonic() >= deadline or not any(it and it.status == "open" for it in metas):
+            if time.monotonic() >= deadline or not any(
+                meta and meta.status == "open" for meta in metas
+            ):
                 return metas
             await asyncio.sleep(_POLL_S)
 
@@ -436,13 +442,13 @@ class CallReader:
                 started.append(effect._replace(has_holder=has_holder))
         # An effect is in use again if a later call has received it, or if its successor is gone.
         answers = [
-            it
-            for it in answers
-            if it.kind != "continue"
+            answer
+            for answer in answers
+            if answer.kind != "continue"
             or (
-                it.call in state.holders or it.effect.key not in state.holders
-                if it.is_compared
-                else it.effect.id not in taken
+                answer.call in state.holders or answer.effect.key not in state.holders
+                if answer.is_compared
+                else answer.effect.id not in taken
             )
         ]
         return _OwnActions(state.head, actions, started, answers, _Balance.of(state))
@@ -451,8 +457,8 @@ class CallReader:
         """Replace each child run with its actions, and apply the answers to all effects."""
         unperformed = list(own.unperformed)
         answers = list(own.answers)
-        started = [it for it in own.started if it.record.kind != "run"]
-        children = [it for it in own.started if it.record.kind == "run"]
+        started = [effect for effect in own.started if effect.record.kind != "run"]
+        children = [effect for effect in own.started if effect.record.kind == "run"]
         metas = await self._metas([child.record.name for child in children])
         for child, meta in zip(children, metas, strict=True):
             if meta is None:  # The child run has not been created yet.
@@ -465,12 +471,12 @@ class CallReader:
             else:
                 found = await reader._with_descendants(found, cache)
                 unperformed += found.unperformed
-                answers += [it for it in found.answers if it.kind != "continue"]
+                answers += [answer for answer in found.answers if answer.kind != "continue"]
                 started += [effect.inside(child) for effect in found.started]
         by_effect: dict[str, list[EffectAnswer]] = {}
         for answer in answers:
             by_effect.setdefault(answer.effect.id, []).append(answer)
-        started = [it.with_answers(by_effect.get(it.action.id, ())) for it in started]
+        started = [effect.with_answers(by_effect.get(effect.action.id, ())) for effect in started]
         return own._replace(unperformed=unperformed, started=started, answers=answers)
 
     async def _read_own_actions(

@@ -280,7 +280,7 @@ class RunMachine(Run):
         may_wait = (
             state.parked
             or state.decisions.by_step
-            or any(it.opened or it.unfilled for it in state.progress.values())
+            or any(progress.opened or progress.unfilled for progress in state.progress.values())
         )
         return wait_entries(state) if may_wait or self._has_gates else ()
 

@@ -419,8 +419,12 @@ async def _with_receivers(logs: RunLogs, revision: Revision) -> Revision:
     """Add the steps that have received undone effects, unless the child knows of them already."""
     origin = await logs.fold(revision.origin)
     known = {ref.id for ref in origin.decisions.undone}
-    undone = tuple(it for it in revision.undone if it.effect and it.effect.effect.id not in known)
-    steps = origin.receivers_of(it.effect.effect for it in undone if it.effect)
+    undone = tuple(
+        decision
+        for decision in revision.undone
+        if decision.effect and decision.effect.effect.id not in known
+    )
+    steps = origin.receivers_of(decision.effect.effect for decision in undone if decision.effect)
     if undone and not steps:
         steps = [origin.plan.size - 1]
     changed = revision.changed | {origin.plan.step(step).name for step in steps}

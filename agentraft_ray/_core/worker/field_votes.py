@@ -283,7 +283,7 @@ def _find_other_orders(votes: _Votes, rows: Sequence[_Votes]) -> dict[int, tuple
             for at, row in enumerate(rows)
             if sum(version is not BLANK for version in row.values()) > 1
         }
-        order = [places[id(it)] for it in node.rows or [] if id(it) in places]
+        order = [places[id(row)] for row in node.rows or [] if id(row) in places]
         orders[number] = () if order == sorted(order) else tuple(order)
     return orders
 

@@ -131,7 +131,7 @@ class ColumnType:
         if new.name == "null":
             return self
         if len(names) == 1:
-            parts = {key: self.parts.get(key, it).merge(it) for key, it in new.parts.items()}
+            parts = {key: self.parts.get(key, part).merge(part) for key, part in new.parts.items()}
             return replace(new, parts=self.parts | parts)
         if "decimal" in names and names <= {"decimal", "int", "float"}:
             return ColumnType("decimal")
@@ -235,7 +235,7 @@ class ColumnType:
             return _type_of_value(cell)
         if self.name == "list":
             item = self.parts[ITEM]
-            return _build_list_type([item.infer_from(it) for it in cell or [None]])
+            return _build_list_type([item.infer_from(value) for value in cell or [None]])
         parts = {key: part.infer_from(cell and cell[key]) for key, part in self.shown.items()}
         return ColumnType(self.name, parts)
 
@@ -361,7 +361,10 @@ def type_of_annotation(annotation: Any, outer: tuple[type, ...] = ()) -> ColumnT
     if origin in UNIONS and all(bare(member) in _NUMBERS for member in arguments):
         return ColumnType("decimal" if Decimal in map(bare, arguments) else "float")
     if origin is typing.Literal or (isinstance(kind, type) and issubclass(kind, enum.Enum)):
-        values = [it.value if isinstance(it, enum.Enum) else it for it in (arguments or kind)]
+        values = [
+            argument.value if isinstance(argument, enum.Enum) else argument
+            for argument in (arguments or kind)
+        ]
         names = {SCALARS.get(type(value), "json") for value in values if value is not None}
         return ColumnType(names.pop() if len(names) == 1 else "json")
     if (origin in (list, set, frozenset, abc.Sequence) and arguments) or (
@@ -379,7 +382,10 @@ def type_of_annotation(annotation: Any, outer: tuple[type, ...] = ()) -> ColumnT
 
 
 def _type_of_class(kind: type, outer: tuple[type, ...]) -> ColumnType:
-    parts = {key: type_of_annotation(it, outer) for key, it in field_types(kind, {})[0].items()}
+    parts = {
+        key: type_of_annotation(annotation, outer)
+        for key, annotation in field_types(kind, {})[0].items()
+    }
     if getattr(kind, "__pydantic_root_model__", False):
         return parts["root"]
     if outer[1:] and getattr(kind, "model_config", {}).get("extra") == "allow":

@@ -94,7 +94,10 @@ def union(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
     """Return output columns that fit the values of two sets of columns."""
     parse = ColumnType.parse
     if old and new and bool(_fields(old)) != bool(_fields(new)):
-        old, new = (it if _fields(it) else {**it, _OTHER: it[_OUTPUT]} for it in (old, new))
+        old, new = (
+            columns if _fields(columns) else {**columns, _OTHER: columns[_OUTPUT]}
+            for columns in (old, new)
+        )
     return dict(old) | {
         name: str(parse(old.get(name, "null")).merge(parse(kind))) for name, kind in new.items()
     }
@@ -210,7 +213,9 @@ class ResultColumns:
         self._main |= {("row_", f"steps_{name}"): parse("any") for name in steps}
         self._main |= {("row_", name): parse("text") for name in ("status", "reason")}
         more = {name: parse(kind) for name, kind in _BOOKKEEPING.items()} | {"output": whole}
-        self._kinds = self._main | {("row_", name): it for name, it in more.items() if bookkeeping}
+        self._kinds = self._main | {
+            ("row_", name): part for name, part in more.items() if bookkeeping
+        }
         self.indices = range(len(self._kinds))
 
     def _names(self, inputs: Collection[str]) -> dict[tuple[str, str], str]:
@@ -224,7 +229,7 @@ class ResultColumns:
             while (
                 name in taken
                 or (name != key[1] and name in wanted)
-                or (has_parts and any(str(it).startswith(f"{name}.") for it in taken | wanted))
+                or (has_parts and any(str(used).startswith(f"{name}.") for used in taken | wanted))
             ):
                 name = prefix + name
             names[key] = name
@@ -390,7 +395,9 @@ class ResultRows:
 
     def schema(self) -> Any:
         """Return the `pyarrow.Schema` of the flat columns."""
-        return arrow().schema([(name, it.arrow_type()) for name, (_, it) in self.columns.items()])
+        return arrow().schema(
+            [(name, column.arrow_type()) for name, (_, column) in self.columns.items()]
+        )
 
     def trim_decimals(self, table: Any) -> Any:
         """Return an Arrow table whose decimals have only the places of the results, for display."""

@@ -103,7 +103,7 @@ def check_escapable(destination: str | os.PathLike[str], columns: Mapping[str, s
 
     The lines of a diff start like formulas, so no cell is both a valid patch and safe to open.
     """
-    record = ColumnType("record", {name: ColumnType.parse(it) for name, it in columns.items()})
+    record = ColumnType("record", {name: ColumnType.parse(kind) for name, kind in columns.items()})
     paths = {path for path, _ in record.columns()}
     has_diff = any(path[-1] == "diff" and (*path[:-1], "description") in paths for path in paths)
     if has_diff and _suffix(destination) == ".csv":

@@ -84,7 +84,7 @@ async def read_results(context: BatchContext, selection: Selection, view: TableV
         await refresh_rows(context.client, table)
         async for chunk in selection.chunks():
             # A row that a driver adds meanwhile counts as unread.
-            entries = [it for it in chunk if not it.is_gone and it.position < head.size]
+            entries = [entry for entry in chunk if not entry.is_gone and entry.position < head.size]
             unstarted.update(entry.position for entry in entries if is_unstarted(entry))
             await add([entry for entry in entries if entry.position not in unstarted])
             gone += sum(entry.is_gone for entry in chunk)
@@ -154,7 +154,7 @@ async def join_results(context: BatchContext, selection: Selection, view: TableV
     with context.show_progress("Reading the results", len(source)) as advance:
         chunks = read_with_original_keys(await context.open_input(source, head), table, head)
         async for entries in match_table_rows(table, chunks):
-            shown = {at: it for at, it in entries.items() if await selection.matches(it)}
+            shown = {at: entry for at, entry in entries.items() if await selection.matches(entry)}
             rows = await RowChunk.read(context, table, [*shown.values()])
             _, steps = await included.read(table, rows.entries)
             found.update(zip(shown, zip(*columns.values(rows, steps), strict=True), strict=True))

@@ -103,12 +103,12 @@ def _hash_starts(need: Need) -> list[int]:
 def _find_repeated(prompts: Sequence[list[int]], answered: Counter[int]) -> set[int]:
     """Return the starts of these prompts that are cached already, or are worth caching."""
     counts = Counter(itertools.chain.from_iterable(prompts))
-    repeated = {it for it, count in counts.items() if count + answered[it] >= _MIN_REPEATS}
-    repeated.update(it for it in counts if answered[it] >= _FILLING_REQUESTS)
+    repeated = {start for start, count in counts.items() if count + answered[start] >= _MIN_REPEATS}
+    repeated.update(start for start in counts if answered[start] >= _FILLING_REQUESTS)
     if len(prompts) >= CHUNK_ROWS:  # A start that spans a whole chunk recurs in the next chunks.
         third = len(prompts) // 3
         spanning = set[int]().union(*prompts[:third]) & set[int]().union(*prompts[-third:])
-        repeated.update(it for it in spanning if counts[it] >= _FILLING_REQUESTS)
+        repeated.update(start for start in spanning if counts[start] >= _FILLING_REQUESTS)
     return repeated
 
 
@@ -159,7 +159,7 @@ class CacheTrial:
         """Remember rows whose costs `read_costs` reads once they have ended."""
         for position in positions:
             if prompts := self._pending.pop(position, None):
-                warm = {request for request, it in prompts.items() if self._is_warm(it)}
+                warm = {request for request, prompt in prompts.items() if self._is_warm(prompt)}
                 self._unread.append(_StartedRow(position, prompts, warm))
 
     def _is_warm(self, prompt: _Prompt) -> bool:
@@ -213,10 +213,10 @@ class CacheTrial:
         wanted = max(wanted, int(_TRIAL_SHARE * len(prompts)))
         if len(paid) >= wanted:
             return []
-        if warm := [position for position, it in prompts.items() if self._is_warm(it)]:
+        if warm := [position for position, prompt in prompts.items() if self._is_warm(prompt)]:
             return warm[: wanted - len(paid)]
-        [(start, _)] = Counter(it.repeated for it in prompts.values()).most_common(1)
-        filling = [position for position, it in prompts.items() if it.repeated == start]
+        [(start, _)] = Counter(prompt.repeated for prompt in prompts.values()).most_common(1)
+        filling = [position for position, prompt in prompts.items() if prompt.repeated == start]
         return filling[:_FILLING_REQUESTS]
 
     def find_cheaper_live(self) -> set[tuple[int, FirstRequest]]:

@@ -169,7 +169,9 @@ def _change_job(head: Head, token: str, **fields: Any) -> None:
 
 
 def _with_reply(entry: Entry, new: PrepaidReply) -> Entry:
-    others = (it for it in entry.replies if (it.step, it.sample) != (new.step, new.sample))
+    others = (
+        reply for reply in entry.replies if (reply.step, reply.sample) != (new.step, new.sample)
+    )
     return replace(entry, replies=(*others, new))
 
 

@@ -30,7 +30,9 @@ class JobQuote(NamedTuple):
 
 def count_longest_output(entries: Sequence[Entry]) -> int:
     """Return the most output tokens of any of these rows, with all its requests, or 0."""
-    latest_runs = (it.cost - (it.earlier[0] if it.earlier else NOTHING) for it in entries)
+    latest_runs = (
+        entry.cost - (entry.earlier[0] if entry.earlier else NOTHING) for entry in entries
+    )
     return max((cost.tokens - cost.input_tokens for cost in latest_runs), default=0)
 
 

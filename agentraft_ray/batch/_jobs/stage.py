@@ -62,7 +62,9 @@ class JobStage:
         self._table = table
         self._version = version
         self._start = start
-        self._requests = [it for step in job_steps(self._compiled) for it in step.requests]
+        self._requests = [
+            request for step in job_steps(self._compiled) for request in step.requests
+        ]
         self._next_runs = NextRuns(client.logs, table, version, self._requests)
         self._owner = Owner(client.store, client.lease_ttl_s, "batch-jobs-")
         self._ledger = JobLedger(client.logs, table, self._owner.id)
@@ -118,7 +120,7 @@ class JobStage:
 
     async def _prepend_queued(self, blocks: _Blocks) -> _Blocks:
         async for entries in self._table.scan(["pending"]):
-            yield [RowTask(it) for it in entries if it.has_run and it.left_as is None]
+            yield [RowTask(entry) for entry in entries if entry.has_run and entry.left_as is None]
         async for block in blocks:
             yield block
 

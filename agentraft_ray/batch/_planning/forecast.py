@@ -109,7 +109,7 @@ class Forecaster:
 
     def note(self, entries: Sequence[Entry]) -> None:
         """Keep the finished rows with the lowest keys, which are a random sample."""
-        new = (it for it in entries if it.status == "pending" and not it.has_run)
+        new = (entry for entry in entries if entry.status == "pending" and not entry.has_run)
         for reply in (reply for entry in new for reply in entry.replies if not reply.job):
             known = self._bought.get(reply.source, NOTHING)
             self._bought[reply.source] = known + Amount.of(reply.cost)

@@ -70,7 +70,7 @@ class _Sample:
         for task in tasks:
             rows.append(cells := self._hashes(task))
             times.update(
-                str(name) for name, it in decode_output(task.inputs).items() if _is_time(it)
+                str(name) for name, value in decode_output(task.inputs).items() if _is_time(value)
             )
             for name, cell in cells.items():
                 self._values[name].add(cell)
@@ -241,7 +241,9 @@ class BlockComparison:
             entries = await self._table.entries(
                 [at for at in positions.values() if at < self._known]
             )
-            narrowed = await self._dropped.find_narrowed([(it, by_key[it.key]) for it in entries])
+            narrowed = await self._dropped.find_narrowed(
+                [(entry, by_key[entry.key]) for entry in entries]
+            )
             by_key |= {row.key: row for row in narrowed.values()}
             if "changed_input" not in allow:
                 async with self._lock:

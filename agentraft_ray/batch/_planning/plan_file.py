@@ -221,7 +221,7 @@ class PlanFile:
         row = _decode_row(self._decrypt(data))
         if row.task is None or not row.task.blobs:
             return row
-        blobs = tuple(replace(it, data=self._read_blob(it.digest)) for it in row.task.blobs)
+        blobs = tuple(replace(blob, data=self._read_blob(blob.digest)) for blob in row.task.blobs)
         return replace(row, task=replace(row.task, blobs=blobs))
 
     def _read_blob(self, digest: bytes) -> bytes:

@@ -262,7 +262,7 @@ class Planner:
             is_first = False
             positions = await self._table.find_positions([row.key for row in rows])
             # A blank row stays only if it has run, so that its effects do not count as lost.
-            kept = [it for it in rows if not it.is_blank or (it.task and it.key in positions)]
+            kept = [row for row in rows if not row.is_blank or (row.task and row.key in positions)]
             for row, rank in zip(kept, ranks, strict=False):
                 self._keys ^= int(row.key, 16)
                 self._checksum.add_row(row, rank)
@@ -556,11 +556,13 @@ class Planner:
 
     def _of_other_versions(self, entries: Sequence[Entry]) -> list[Entry]:
         version = self._request.version
-        return [it for it in entries if it.log_index and not covers(version, it.version)]
+        return [
+            entry for entry in entries if entry.log_index and not covers(version, entry.version)
+        ]
 
     async def _find_expired(self, entries: Sequence[Entry]) -> set[int]:
         """Return the positions of the unchanged rows of other versions whose logs have expired."""
-        stale = [it for it in self._of_other_versions(entries) if not it.input_changed]
+        stale = [entry for entry in self._of_other_versions(entries) if not entry.input_changed]
         metas = await self._logs.store.metas([*map(self._table.run_id, stale)]) if stale else []
         expired = set()
         for entry, meta in zip(stale, metas, strict=True):
@@ -653,7 +655,11 @@ class Planner:
                 : _MAX_LISTED_IDS - len(self._with_effects_ids)
             ]
             self._effects.update(
-                {it.name for it in entry.effects if it.status not in ("failed", "undone")}
+                {
+                    effect.name
+                    for effect in entry.effects
+                    if effect.status not in ("failed", "undone")
+                }
             )
 
     def _kind(self, entry: Entry, *, is_missing: bool, is_startable: bool) -> str:
@@ -789,7 +795,11 @@ class Planner:
             # Another driver may have started a row since it was read.
             noted = {entry.position for entry in leaving if entry.has_run}
             await self._note_leaving(
-                [it for it in written if it.left_as and it.has_run and it.position not in noted]
+                [
+                    entry
+                    for entry in written
+                    if entry.left_as and entry.has_run and entry.position not in noted
+                ]
             )
             await _update_inboxes(self._logs, self._table, entries, written)
 
@@ -894,8 +904,12 @@ async def _update_inboxes(
 ) -> None:
     """Withdraw or restore the inbox items of the rows that have just left or returned."""
     withdrawn = {entry.position for entry in before if entry.left_as is not None}
-    moved = [it for it in after if (it.left_as is not None) != (it.position in withdrawn)]
-    await asyncio.gather(*(update_inbox(logs, table.run_id(it)) for it in moved if it.has_run))
+    moved = [
+        entry for entry in after if (entry.left_as is not None) != (entry.position in withdrawn)
+    ]
+    await asyncio.gather(
+        *(update_inbox(logs, table.run_id(entry)) for entry in moved if entry.has_run)
+    )
 
 
 def _is_corrected(old: Entry, new: Entry) -> bool:

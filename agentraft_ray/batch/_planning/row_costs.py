@@ -55,7 +55,7 @@ class RowCosts:
     def __init__(self, logs: RunLogs, compiled: CompiledPipeline) -> None:
         self._logs = logs
         self._prices = compiled.prices
-        self._requests = [it for step in job_steps(compiled) for it in step.requests]
+        self._requests = [request for step in job_steps(compiled) for request in step.requests]
 
     @property
     def may_use_jobs(self) -> bool:

@@ -77,7 +77,7 @@ class StoreForecaster:
 
     def note(self, entries: Sequence[Entry]) -> None:
         """Keep a random sample of the finished rows, and prefer those of the current version."""
-        finished = [it for it in entries if it.status == "succeeded" or it.is_in_review]
+        finished = [entry for entry in entries if entry.status == "succeeded" or entry.is_in_review]
         self._chosen = heapq.nsmallest(
             _MEASURED_ROWS,
             self._chosen + [entry for entry in finished if not entry.is_erased],

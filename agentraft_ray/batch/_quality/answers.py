@@ -90,7 +90,7 @@ async def matches_answer(
     is_comparable = is_exact or _is_comparable(output, [*typed, *readings], step)
     if not is_exact and (field := _only_field(output, answer)) is not None:
         value = (fields_of(output) or {})[field]
-        is_comparable = _is_comparable(value, [it[field] for it in readings], step)
+        is_comparable = _is_comparable(value, [reading[field] for reading in readings], step)
     if_different = False if is_comparable else None
     similar = step.output_type.similar_classes | shape.similar_classes
     comparer = Comparer(task, is_typed=False, similar_classes=similar)
@@ -108,7 +108,9 @@ async def matches_answer(
     if found in keys or is_exact or not is_comparable:
         return found in keys or if_different
     # No output could be right, so every version would be graded wrong.
-    if not typed or not any(_has_known_classes(it, step.output_type.shape) for it in readings):
+    if not typed or not any(
+        _has_known_classes(reading, step.output_type.shape) for reading in readings
+    ):
         raise InvalidAnswer(
             f"A known answer must be a valid output of the step, got {answer!r:.200}. Correct or "
             "remove that answer, or pass compare=."
@@ -190,7 +192,9 @@ def _readings(answer: Any, output: Any, shape: Shape, notation: Notation) -> lis
     """Return the values that a cell may stand for: in the type of the output, and as it is."""
     if (field := _only_field(output, answer)) is not None:
         value = (fields_of(output) or {})[field]
-        return [{field: it} for it in _readings(answer, value, shape.part(field), notation)]
+        return [
+            {field: reading} for reading in _readings(answer, value, shape.part(field), notation)
+        ]
     is_quoted = isinstance(answer, str) and answer.startswith('"')
     if is_quoted and isinstance(output, str) and not shape.type:
         # A Parquet export holds the outputs of a step without a type as JSON.
@@ -265,7 +269,7 @@ def _differences(
         pairs = (
             (row.get(0, BLANK), row.get(1, BLANK)) for row in align([found.rows, expected.rows])
         )
-        inner = [it for pair in pairs for it in _differences(*pair, column)]
+        inner = [difference for pair in pairs for difference in _differences(*pair, column)]
         yield from inner or [(column, expected.value)]  # Otherwise only the order differs.
     else:
         yield column, expected.value

@@ -245,7 +245,11 @@ class Collector:
         while listed := await store.list_labels(part, _LISTED_RUNS, before):
             before = listed[-1][0]
             labels = {place.run_id: label for place, label in listed}
-            yield [it for it in labels if await self._is_eligible(it, labels[it], period)]
+            yield [
+                position
+                for position in labels
+                if await self._is_eligible(position, labels[position], period)
+            ]
             oldest = (await store.lifetimes([before.run_id])).get(before.run_id)
             if part == "finished" and oldest and (oldest.age_s or 0) > time.time() - period.since:
                 return  # The remaining runs ended before the period.
@@ -303,7 +307,7 @@ class Collector:
             await infer_layout(None, None, [*map(task_copy, tasks.values())], bool).store(
                 self.table
             )
-        await self.table.update_many([(it.entry.position, it.fill_row) for it in copies])
+        await self.table.update_many([(copy.entry.position, copy.fill_row) for copy in copies])
 
     async def _copy_run(self, salt: bytes, entry: Entry) -> _Copy:
         assert entry.id is not None
@@ -336,7 +340,9 @@ class Collector:
 
 def _join_versions(records: Sequence[Record]) -> str:
     """Return the ids of the versions that have executed a run, as in `Entry.version`."""
-    first, *others = [it.code for it in records if isinstance(it, OwnerClaimed)] or [None]
+    first, *others = [record.code for record in records if isinstance(record, OwnerClaimed)] or [
+        None
+    ]
     versions = [first.version if first else _UNKNOWN_VERSION]
     versions += [code.version for code in others if code is not None]
     return "+".join(dict.fromkeys(versions))

@@ -100,7 +100,7 @@ async def read_output_shape(table: BatchTable) -> Shape:
 def check_shapes(old: Shape, new: Shape) -> None:
     """Raise InvalidConfig if two output types are known to differ. Their classes may differ."""
     if old.type and new.type and _type_text(old) != _type_text(new):
-        has_fields = all(it.parts for it in (old, new) if it.kind == "record")
+        has_fields = all(shape.parts for shape in (old, new) if shape.kind == "record")
         if old.kind != new.kind or has_fields:
             raise _other_types(_type_text(old), _type_text(new))
 
@@ -208,7 +208,8 @@ class _Totals:
         )
         return ComparedBatch(
             name=name,
-            versions=tuple(it for it, _ in self.versions.most_common()) or (head.version,),
+            versions=tuple(version_id for version_id, _ in self.versions.most_common())
+            or (head.version,),
             shipped=self.statuses["shipped"],
             in_review=self.statuses["in_review"],
             failed=self.statuses["failed"],
@@ -255,7 +256,7 @@ class _Tally:
             else:
                 self._has_same_type |= pair.old.own.has_passed
         tasks = await reader.client.logs.tasks(
-            [reader.new.run_id(it.new.entry) for it in differing]
+            [reader.new.run_id(pair.new.entry) for pair in differing]
         )
         for pair in differing:
             task = tasks.get(reader.new.run_id(pair.new.entry))
@@ -373,7 +374,9 @@ class _Tally:
         if (collected := reader.old_head.collected) is not None:
             reasons[_UNFINISHED] = collected.unfinished
         if (origin := reader.new_head.origin) is not None:
-            reasons.update({it: origin.skipped.get(it, 0) for it in (CANCELLED, CHANGED)})
+            reasons.update(
+                {reason: origin.skipped.get(reason, 0) for reason in (CANCELLED, CHANGED)}
+            )
         return reader.unknown_reasons + reasons
 
     def _list_omitted(self) -> list[Proportion]:
@@ -389,7 +392,7 @@ class _Tally:
         if (origin := self._reader.new_head.origin) is not None:
             cancelled = origin.skipped.get(CANCELLED, 0)
             count = cancelled + origin.skipped.get(CHANGED, 0)
-            ended = sum(head.counts.get(it, 0) for it in ("succeeded", "failed", "waiting"))
+            ended = sum(head.counts.get(status, 0) for status in ("succeeded", "failed", "waiting"))
             omitted.append(Proportion(count, max(count, ended + cancelled)))
         return omitted
 

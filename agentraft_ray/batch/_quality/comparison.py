@@ -280,7 +280,7 @@ class BatchComparison:
         is_json = Path(path).suffix == ".jsonl"
         with Path(path).open("w", encoding="utf-8", errors="backslashreplace", newline="") as file:
             if is_json:
-                file.writelines(json.dumps(it, ensure_ascii=False) + "\n" for it in records)
+                file.writelines(json.dumps(record, ensure_ascii=False) + "\n" for record in records)
             else:
                 file.write(csv_line(_COLUMNS))
                 file.writelines(csv_line(record.values()) for record in records)
@@ -289,7 +289,11 @@ class BatchComparison:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the comparison as plain data for JSON, with its verdict but without its table."""
-        plain = {it.name: getattr(self, it.name) for it in fields(self) if it.name[0] != "_"}
+        plain = {
+            attribute.name: getattr(self, attribute.name)
+            for attribute in fields(self)
+            if attribute.name[0] != "_"
+        }
         parts = ("old", "new", "right_change", "wrong_change")
         return {"verdict": self.verdict} | plain | {name: asdict(plain[name]) for name in parts}
 

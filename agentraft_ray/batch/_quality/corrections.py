@@ -134,7 +134,7 @@ async def _build_label_decisions(
 def _may_confirm(state: RunState, label: HumanDecision) -> bool:
     """Return False if a confirmation would repeat a review, or contradict a later output."""
     step = label.step
-    others = [it for it in state.decisions.of(step) if it.id != label.id]
+    others = [decision for decision in state.decisions.of(step) if decision.id != label.id]
     if others and others[-1].accepts(label.output.digest) and not others[-1].is_bulk:
         return False
     if not state.has_commit(step):

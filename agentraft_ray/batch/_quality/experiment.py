@@ -268,8 +268,8 @@ class BatchExperiment:
 
         drawn = list[tuple[float, int]]()
         async for entries in self._scan_candidates(changed, skipped):
-            taken = {} if is_new else await table.find_positions([it.key for it in entries])
-            drawn += [(rank(it), it.position) for it in entries if it.key not in taken]
+            taken = {} if is_new else await table.find_positions([entry.key for entry in entries])
+            drawn += [(rank(entry), entry.position) for entry in entries if entry.key not in taken]
             if len(drawn) > 2 * count:
                 drawn = heapq.nsmallest(count, drawn)
         positions = [position for _, position in heapq.nsmallest(count, drawn)]
@@ -410,7 +410,9 @@ class BatchExperiment:
         receipts = await calls.read_receipts()
         names = calls.tools.union(*(receipt.rules for receipt in receipts)) - BUILT_IN_READS
         # A recorded result would hide an edit, so the edited tools and rules run.
-        edited = await self._edited.find(original, names, [it.name for it in original.effects])
+        edited = await self._edited.find(
+            original, names, [effect.name for effect in original.effects]
+        )
         receipts = tuple(
             replace(receipt, rules=tuple(rule for rule in receipt.rules if rule not in edited))
             for receipt in receipts
@@ -422,11 +424,13 @@ class BatchExperiment:
         names = set[str]()
         async for entries in table.scan():
             positions = await self.batch.find_positions([entry.key for entry in entries])
-            originals = {it.key: it for it in await self.batch.entries([*positions.values()])}
+            originals = {
+                entry.key: entry for entry in await self.batch.entries([*positions.values()])
+            }
             for entry in entries:
                 if original := originals.get(entry.key):
-                    shared = {it.name for it in entry.effects} & {
-                        it.name for it in original.effects
+                    shared = {effect.name for effect in entry.effects} & {
+                        effect.name for effect in original.effects
                     }
                     if shared - names:
                         calls = await RecordedCalls.read(

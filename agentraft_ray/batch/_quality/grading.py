@@ -69,7 +69,9 @@ class _AnswerColumn:
                 async for entries in table.scan(skips_missing=True):
                     answers = filter(None, (entry.right_answer() for entry in entries))
                     cells += [
-                        decode_output(it.value) for it in answers if it.value and not it.is_exact
+                        decode_output(answer.value)
+                        for answer in answers
+                        if answer.value and not answer.is_exact
                     ]
                     if len(cells) >= _MAX_COLUMN_CELLS:
                         break
@@ -168,7 +170,9 @@ class Grader:
         """Call `grade_row` for a chunk of rows, whose new grades share their writes."""
         await self.table.sealer.keep_up()
         pending = [entry for entry in entries if entry.right_answer() is not None]
-        graded = {it.position: it for it in await asyncio.gather(*map(self.grade_row, pending))}
+        graded = {
+            entry.position: entry for entry in await asyncio.gather(*map(self.grade_row, pending))
+        }
         return [graded.get(entry.position, entry) for entry in entries]
 
     async def is_wrong(self, entry: Entry) -> bool:

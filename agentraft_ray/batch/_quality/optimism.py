@@ -83,6 +83,8 @@ async def _has_graded(reader: PairReader, entries: Sequence[Entry]) -> bool:
     logs = reader.client.logs
     for name, head in (await read_experiments(logs, reader.old.name, reader.old_head)).items():
         is_earlier = head.created_at < reader.new_head.created_at
-        if is_earlier and await BatchTable(logs, name).find_positions([it.key for it in entries]):
+        if is_earlier and await BatchTable(logs, name).find_positions(
+            [entry.key for entry in entries]
+        ):
             return True
     return False

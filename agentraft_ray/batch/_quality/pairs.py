@@ -129,7 +129,9 @@ def _newest(answers: Iterable[RightAnswer | None]) -> RightAnswer | None:
     if not found:
         return None
     latest = max(found, key=lambda answer: answer.at)
-    from_table = next((it.value for it in found if it.value and not it.is_exact), None)
+    from_table = next(
+        (answer.value for answer in found if answer.value and not answer.is_exact), None
+    )
     return latest if latest.value else replace(latest, value=from_table)
 
 
@@ -207,7 +209,7 @@ class PairReader:
             for chunk in _sort_into_chunks(window):
                 entries = await self.old.entries(chunk)
                 places.update(
-                    (window[it.position], at) for at, it in enumerate(entries, len(old_rows))
+                    (window[entry.position], at) for at, entry in enumerate(entries, len(old_rows))
                 )
                 old_rows.extend(await self._read_rows(self.old, entries))
                 old_reruns.add(filter(_is_present, entries))
@@ -241,11 +243,13 @@ class PairReader:
         keys: Sequence[str] = [entry.key for entry in entries]
         if self.old_head.salt != self.new_head.salt:
             keys = await other.resolve_keys(
-                head, [key_of(head.salt, it.id or "") for it in entries]
+                head, [key_of(head.salt, entry.id or "") for entry in entries]
             )
         found = await other.find_positions(keys)
         return {
-            it.position: found[key] for it, key in zip(entries, keys, strict=True) if key in found
+            entry.position: found[key]
+            for entry, key in zip(entries, keys, strict=True)
+            if key in found
         }
 
     async def find_position(self, row_id: str) -> int | None:
@@ -262,7 +266,7 @@ class PairReader:
         )
 
     async def _read_rows(self, table: BatchTable, entries: Sequence[Entry]) -> list[_Row]:
-        doubtful = [it for it in entries if it.has_ended and self._needs_task(it)]
+        doubtful = [entry for entry in entries if entry.has_ended and self._needs_task(entry)]
         tasks = await read_stored_tasks(self.client.logs, table, doubtful)
         rows = []
         for entry in entries:

@@ -54,7 +54,11 @@ class RecordedCalls:
         return cls(logs, await _read_calls(logs, run_id, b""))
 
     def _tool_calls(self) -> Iterator[_Call]:
-        return (it for it in self.calls if it.record.kind == "call" and it.details.kind == "tool")
+        return (
+            call
+            for call in self.calls
+            if call.record.kind == "call" and call.details.kind == "tool"
+        )
 
     @property
     def tools(self) -> set[str]:
@@ -68,7 +72,12 @@ class RecordedCalls:
         name and the digest of the effect's arguments.
         """
         tools = [call for call in self._tool_calls() if not call.record.is_generated]
-        rules = {(it.rule, it.arguments) for call in self.calls for it in call.verdicts if it.rule}
+        rules = {
+            (verdict.rule, verdict.arguments)
+            for call in self.calls
+            for verdict in call.verdicts
+            if verdict.rule
+        }
         return Counter(
             [(call.details.name, await self._read_key(call)) for call in tools] + [*rules]
         )
@@ -84,7 +93,9 @@ class RecordedCalls:
                 if size <= _MAX_BYTES:
                     name = call.details.name
                     data = await self._read_payload(call, record.output)
-                    rules = tuple(it.rule for it in call.verdicts if it.outcome in _PASSES)
+                    rules = tuple(
+                        verdict.rule for verdict in call.verdicts if verdict.outcome in _PASSES
+                    )
                     receipts[name, record.arguments] = Receipt(name, record.arguments, data, rules)
         return tuple(receipts.values())
 
@@ -93,9 +104,9 @@ class RecordedCalls:
         results = list[RecordedResult]()
         outer = list[_Call]()
         size = 0
-        unedited = [it for it in self._tool_calls() if it.details.name not in edited]
+        unedited = [call for call in self._tool_calls() if call.details.name not in edited]
         # A call ends after the calls inside it, which do not happen if it is replaced.
-        for call in reversed([it for it in unedited if it.is_reusable]):
+        for call in reversed([call for call in unedited if call.is_reusable]):
             if not any(_contains(other, call) for other in outer):
                 outer.append(call)
         for call in reversed(outer):

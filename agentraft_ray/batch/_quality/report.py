@@ -228,7 +228,7 @@ def _table(title: str, rows: Mapping[str, AnswerCounts | StepCounts]) -> Iterato
     counts = [asdict(row) for row in rows.values()]
     has_texts = any(row.get("differs") for row in counts)
     columns = [name for name in counts[0] if name != "differs" or has_texts]
-    yield title.ljust(width + 2) + "".join(f"{it.replace('_', ' '):>11}" for it in columns)
+    yield title.ljust(width + 2) + "".join(f"{column.replace('_', ' '):>11}" for column in columns)
     for name, row in zip(rows, counts, strict=True):
         yield f"  {name:<{width}}" + "".join(f"{row[column]:>11,}" for column in columns)
 

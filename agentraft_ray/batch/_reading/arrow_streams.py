@@ -39,7 +39,11 @@ def open_stream(source: Any) -> ArrowStream:
     with _reporting_errors(source):
         reader = pa.RecordBatchReader.from_stream(source)
     # `len` would run a DuckDB query a second time.
-    counts = (getattr(source, it) for it in ("num_rows", "height") if hasattr(type(source), it))
+    counts = (
+        getattr(source, attribute)
+        for attribute in ("num_rows", "height")
+        if hasattr(type(source), attribute)
+    )
     total = next((count for count in counts if isinstance(count, int)), None)
     return ArrowStream(total, reader.schema, _batches(source, reader, total))
 

@@ -279,7 +279,7 @@ class RowReader:
         """
         rows = self._rough_total() if self.total is None else self.total
         sizes = []
-        for record in (it for it in self._ahead if not isinstance(it, Unreadable)):
+        for record in (record for record in self._ahead if not isinstance(record, Unreadable)):
             with contextlib.suppress(AgentRaftError):
                 cells = with_locations(_cell(dict(_as_mapping(self._select_columns(record)))))
                 sizes.append(len(encode_output(cells, TASK_INPUTS)))
@@ -359,8 +359,11 @@ class RowReader:
         self._ahead = []
         rows = [self._row(self._select_columns(record), salt) for record in records]
         if self._tables and not self._settings.tidies_files:
-            blanks = (isinstance(it, dict) and bool(it) and is_blank(it.values()) for it in records)
-            return [replace(row, is_blank=it) for row, it in zip(rows, blanks, strict=True)]
+            blanks = (
+                isinstance(record, dict) and bool(record) and is_blank(record.values())
+                for record in records
+            )
+            return [replace(row, is_blank=blank) for row, blank in zip(rows, blanks, strict=True)]
         return rows
 
     def _row(self, record: Any, salt: bytes) -> InputRow:

@@ -44,7 +44,9 @@ class BulkReview:
         """Return the waits of a row that the decision covers."""
         if self.template.kind == "answer":
             waits = await self.client.waits(run_id)
-            return [it for it in waits if it.culprit and entry.cause.endswith(f"({it.culprit})")]
+            return [
+                wait for wait in waits if wait.culprit and entry.cause.endswith(f"({wait.culprit})")
+            ]
         return await find_bulk_waits(self.client, run_id, entry.cause if self.is_by_cause else None)
 
     async def decide(self, wait: WaitView) -> AgentRaftError | None:

@@ -276,7 +276,10 @@ def _result_cause(result: RunResult) -> Cause:
         cause = f"RejectedByReviewer:{step}"
         reason = f"step {step!r}: {rejection}"
     if result.success and (kept := [effect for effect in result.effects if effect.is_kept]):
-        calls = (describe_call(ListedCall(it.name, shown_arguments(it.arguments))) for it in kept)
+        calls = (
+            describe_call(ListedCall(effect.name, shown_arguments(effect.arguments)))
+            for effect in kept
+        )
         reason = f"A reviewer has kept these earlier effects: {'; '.join(calls)}."
     kind = cause and result.error_kind
     return Cause(cause_kind=kind, cause=cause, reason=shorten(reason), culprit=culprit)
@@ -371,7 +374,11 @@ async def find_decided_rows(
     if pending:
         statuses.append("failed")
     async for entries in table.scan(statuses):
-        rows = {table.run_id(it): it for it in entries if it.has_run and it.left_as is None}
+        rows = {
+            table.run_id(entry): entry
+            for entry in entries
+            if entry.has_run and entry.left_as is None
+        }
         inboxes = await client.store.inboxes([key for key in rows if rows[key].status != "failed"])
         for run_id, entry in rows.items():
             events = (

@@ -49,7 +49,9 @@ class PipelineVersion:
         code = label_code(compiled, head, keeps_results="edited_code" in allow)
 
         def add_code(digests: Mapping[str, str]) -> dict[str, str]:
-            return {name: with_code(it, code.labels.get(name)) for name, it in digests.items()}
+            return {
+                name: with_code(digest, code.labels.get(name)) for name, digest in digests.items()
+            }
 
         work, _, checks = compiled.version.partition(".")
         return cls(
@@ -118,7 +120,9 @@ class PipelineVersion:
         digests: dict[str, str] = msgpack.decode(data) if data else {}
         label = inherited_label(version)
         if label and any(own.endswith(label) for own in self.steps.values()):
-            digests = {name: with_code(it.partition("@")[0], label) for name, it in digests.items()}
+            digests = {
+                name: with_code(digest.partition("@")[0], label) for name, digest in digests.items()
+            }
         return defaultdict(str, digests)
 
 
@@ -146,6 +150,8 @@ def version_after(entry: Entry, claims: Mapping[str, int]) -> str:
     own = entry.version.split("+")
     known = {*map(without_code, own)}  # A claim does not name the code.
     added = (
-        it for it, position in claims.items() if position >= entry.log_index and it not in known
+        version
+        for version, position in claims.items()
+        if position >= entry.log_index and version not in known
     )
     return "+".join(dict.fromkeys([*own, *added]))

@@ -68,7 +68,9 @@ async def cancel_unstarted(selection: Selection) -> int:
     if "pending" not in selection.statuses:
         return count
     pending = dataclasses.replace(selection, statuses=["pending"])
-    positions = [it.position async for chunk in pending.chunks() for it in chunk if not it.has_run]
+    positions = [
+        entry.position async for chunk in pending.chunks() for entry in chunk if not entry.has_run
+    ]
     # A driver skips cancelled rows, so in its own order it would start the rows just ahead.
     for stop in range(len(positions), 0, -CHUNK_ROWS):
         chunk = positions[max(0, stop - CHUNK_ROWS) : stop]

@@ -334,7 +334,10 @@ def _note_start(
             head.sample_size = command.sample
             others = () if input_id == _WHOLE else {*head.unread} - {input_id, _UNPLANNED}
             # This input takes the place of the others, with the rows that were cancelled there.
-            cancelled = (it if it in others else input_id for it in head.cancelled_inputs)
+            cancelled = (
+                cancelled if cancelled in others else input_id
+                for cancelled in head.cancelled_inputs
+            )
             head.cancelled_inputs = tuple(dict.fromkeys(cancelled))
             head.unread = (*others, input_id)
             head.expected = None if others or command.sample else reader.total

@@ -159,7 +159,9 @@ class RunAdmitter[P: HostedPipeline]:
                 with contextlib.suppress(AgentRaftError, TimeoutError):
                     async with asyncio.timeout(self._scheduler.drain_s):
                         for request, admission in zip(requests, admissions, strict=True):
-                            suspends = any(it.suspends_run for it in request.followers())
+                            suspends = any(
+                                follower.suspends_run for follower in request.followers()
+                            )
                             await self._parker.park_unconfirmed(
                                 admission.state, admission.task, suspends=suspends
                             )

@@ -49,5 +49,7 @@ async def find_need(
 
 
 def _has_deadline(state: RunState) -> bool:
-    questions = (it for progress in state.progress.values() for it in progress.questions.values())
+    questions = (
+        question for progress in state.progress.values() for question in progress.questions.values()
+    )
     return any(question.until for question in questions)

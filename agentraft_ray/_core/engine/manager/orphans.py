@@ -232,7 +232,9 @@ class OrphanFinder[P: HostedPipeline]:
             need = await find_need(logs, run_id, waits, state)
         except _UNREADABLE:  # The error is reported with the restoration.
             return _Seen(meta.head)
-        return _Seen(meta.head, need, tuple(it for wait in waits for it, _ in wait.children))
+        return _Seen(
+            meta.head, need, tuple(child_id for wait in waits for child_id, _ in wait.children)
+        )
 
     async def _repeat_wakes(self, children: Sequence[str]) -> None:
         """Wake the parents of children that have commands, because a sender may have died first."""
@@ -272,8 +274,10 @@ class OrphanFinder[P: HostedPipeline]:
                 return None
         submitted = seen.plan
         refusals = self._registry.refusals.get(run_id, ())
-        releases = (it for it in pipelines if it.plan.is_release_of(submitted))
-        hosted = choose_pipeline(submitted, (it for it in releases if it.identity not in refusals))
+        releases = (pipeline for pipeline in pipelines if pipeline.plan.is_release_of(submitted))
+        hosted = choose_pipeline(
+            submitted, (release for release in releases if release.identity not in refusals)
+        )
         return hosted if hosted and await self._is_runnable(run_id, meta) else None
 
     async def _is_runnable(self, run_id: str, meta: RunMeta) -> bool:

@@ -463,7 +463,7 @@ class CallRecorded(_Record, frozen=True, tag="called"):
             actions=self.details.actions and convert(self.details.actions),
             node_calls=self.details.node_calls and convert(self.details.node_calls),
         )
-        output, files = (it and convert(it) for it in (self.output, self.files))
+        output, files = (value and convert(value) for value in (self.output, self.files))
         return replace(self, output=output, details=details, files=files)
 
 

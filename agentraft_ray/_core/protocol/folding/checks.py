@@ -25,7 +25,9 @@ def apply_check_requested(state: RunState, record: CheckRequested) -> None:
     _renew_retries(state, step)
     chosen = state.decisions.choice(step, stored)
     if chosen is not None:  # The copied records have only the first stage of the decision.
-        chosen = next((it for it in state.decisions.of(step) if it.id == chosen.id), chosen)
+        chosen = next(
+            (decision for decision in state.decisions.of(step) if decision.id == chosen.id), chosen
+        )
     state.checks[step] = PendingCheck(record, state.history(step).attempt, chosen)
     restore_output(state, step)
     if record.replays:
@@ -53,7 +55,7 @@ def _prepare_replay(state: RunState, step: int) -> None:
     progress.is_recalled = False
     state.committed_traces.pop(step, None)
     children = [path for path, use in journal.effects.items() if use.id in state.started_children]
-    outer = {it for path in children for it in enclosing_paths(path)} - journal.effects.keys()
+    outer = {outer for path in children for outer in enclosing_paths(path)} - journal.effects.keys()
     journal.forget(tuple(sorted(outer)), state.index)
 
 

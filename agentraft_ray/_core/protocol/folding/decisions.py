@@ -140,7 +140,9 @@ def _apply_answer(state: RunState, answer: Answer, step: int, at: float) -> None
     question = state.step_progress(step).questions[answer.question]
     is_refusal = approves_tool(question) and answer.text == "no"
     # A question inside an effect is not asked again until the effects before it have run.
-    is_acting = any(not (it.is_over or it.is_child) for it in state.effects_of(step).values())
+    is_acting = any(
+        not (effect.is_over or effect.is_child) for effect in state.effects_of(step).values()
+    )
     if not is_acting and (is_refusal or is_own_question(state, step, answer.question)):
         edit_journal(state, step).unread[answer.question] = question.text
     progress = edit_progress(state, step)

@@ -119,7 +119,10 @@ def _change_plan(state: RunState, plan: Plan) -> None:
     state.binding_cache.clear()
     state.plan = plan
     if any(step >= size for step in state.decisions.by_step):  # These decide about effects.
-        moved = (replace(it, step=min(it.step, size - 1)) for it in state.decisions.all())
+        moved = (
+            replace(decision, step=min(decision.step, size - 1))
+            for decision in state.decisions.all()
+        )
         state.decisions.reset(tuple(moved))
     for step in range(size):
         if not state.is_committed(step) and all(map(state.is_committed, plan.parents(step))):
@@ -199,7 +202,7 @@ def _withdraw_questions_about_effects(state: RunState) -> None:
     """Let steps ask again, because a human may have undone the effects since the run ended."""
     for progress in state.progress.values():
         questions = progress.questions.items()
-        progress.questions = {key: it for key, it in questions if not it.effects}
+        progress.questions = {key: question for key, question in questions if not question.effects}
 
 
 def _restart(state: RunState, step: int, *, keeps_calls: bool) -> None:

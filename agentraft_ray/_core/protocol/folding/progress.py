@@ -47,7 +47,9 @@ def rewind_journal(state: RunState, step: int, passed: Set[bytes] = EMPTY_SET) -
 
 def last_visit_position(state: RunState, step: int) -> int:
     """Return the log position of a step's latest visit of a checked node, or -1."""
-    return max((it.position for it in state.current_visits() if it.step == step), default=-1)
+    return max(
+        (visit.position for visit in state.current_visits() if visit.step == step), default=-1
+    )
 
 
 def note_trace_edit(state: RunState, step: int, position: int) -> None:

@@ -53,7 +53,9 @@ def apply_rolled_back(state: RunState, record: RolledBack) -> None:
         outdate(state, children_in(state, set(restarted)), Rerun.CODE)
     state.binding_cache.clear()
     state.reservations = {
-        key: it for key, it in state.reservations.items() if key[0] not in removed_steps
+        key: reservation
+        for key, reservation in state.reservations.items()
+        if key[0] not in removed_steps
     }
     state.ready.add(blamed)
     if finding.is_human and record.then == "retry":

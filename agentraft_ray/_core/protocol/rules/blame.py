@@ -120,10 +120,12 @@ def notice_undone(run: Run) -> None:
 def hold(run: Run, attempt: Attempt) -> None:
     """Let a stopped step wait for a blame, or else go back to the receiver of an undone effect."""
     state = run.state
-    if state.blamed_steps or any(it.phase is Phase.STOPPING for it in run.attempts.values()):
+    if state.blamed_steps or any(other.phase is Phase.STOPPING for other in run.attempts.values()):
         attempt.phase = Phase.BLAME
         return
-    receivers = (it for it in state.steps_to_redo() if attempt.step in state.with_dependents(it))
+    receivers = (
+        redone for redone in state.steps_to_redo() if attempt.step in state.with_dependents(redone)
+    )
     attempt.redone = next(receivers, -1)
     if attempt.redone < 0:  # The commit of an earlier step is being checked.
         attempt.phase = Phase.BLAME
@@ -165,7 +167,7 @@ def roll_back(
     state = run.state
     verdict = finding.verdict
     # To test a repeated output again, the later steps would act on it again.
-    has_acted = any(it.step != step for it in started_effects(state, step).values())
+    has_acted = any(effect.step != step for effect in started_effects(state, step).values())
     run.reopen_steps_awaiting_blame()
     for dependent in state.with_dependents(step):
         if dependent in run.attempts:
@@ -207,12 +209,13 @@ def recall(state: RunState, finding: Finding, output: Payload | None, now: float
             run, last, -1, finding, output if effects or not may_run_again(state, last) else "retry"
         )
     # The run's first owner decides whether it may wait.
-    return [it for it in run._decided if isinstance(it, RolledBack | OutputProposed)]
+    return [record for record in run._decided if isinstance(record, RolledBack | OutputProposed)]
 
 
 def _warning(effects: list[Effect]) -> str:
     names = [
-        f"the effects of the child run {it.name}" if it.is_child else it.name for it in effects
+        f"the effects of the child run {effect.name}" if effect.is_child else effect.name
+        for effect in effects
     ]
     if (more := len(names) - _MAX_LISTED_EFFECTS) > 0:
         names[_MAX_LISTED_EFFECTS:] = [f"and {more} more"]

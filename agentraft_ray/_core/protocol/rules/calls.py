@@ -371,7 +371,9 @@ def _find_exhausted_limit(
         case RequestBudget():
             return budget.find_used_up_limit(run, attempt)
     # A step that reports only costs or the ends of child runs may have more of them to report.
-    is_report = all(isinstance(it, CallEvent) and it.kind == "run" for it in event.requests)
+    is_report = all(
+        isinstance(request, CallEvent) and request.kind == "run" for request in event.requests
+    )
     return None if is_report else budget.find_used_up_limit(run, attempt)
 
 
@@ -508,7 +510,11 @@ def withdraw_outdated_questions(run: Run) -> list[Attempt]:
     """
     state = run.state
     undone = {ref.id for ref in state.decisions.undone}
-    settled = {(it.effect.id, it.content) for it in state.decisions.effect_answers if it.is_outcome}
+    settled = {
+        (answer.effect.id, answer.content)
+        for answer in state.decisions.effect_answers
+        if answer.is_outcome
+    }
     outdated = [
         (step, key)
         for step, progress in state.progress.items()

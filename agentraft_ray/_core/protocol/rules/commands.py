@@ -144,7 +144,7 @@ def unapplied_decisions(
     """
     if isinstance(command, Amend):
         return list(command.decisions)
-    if not isinstance(command, ReviewCommand) or any(it.id == command.wait for it in known):
+    if not isinstance(command, ReviewCommand) or any(other.id == command.wait for other in known):
         return []
     if isinstance(command, SendBack):
         return [command.rejection] if send_back.applies(state, command) else []

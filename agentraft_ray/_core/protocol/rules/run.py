@@ -192,7 +192,9 @@ class Run:
 
     def record_estimates(self) -> None:
         """Record the estimate for the calls in flight if it has changed, and charge lost calls."""
-        self.in_flight = {call: it for call, it in self.in_flight.items() if call in self._calls}
+        self.in_flight = {
+            call: cost for call, cost in self.in_flight.items() if call in self._calls
+        }
         in_flight = sum(self.in_flight.values(), FREE)
         if in_flight != self.state.in_flight or self.lost != FREE:
             self.persist(CallsEstimated(in_flight, self.lost, self.now))

@@ -38,7 +38,9 @@ def stop(run: Run, leader: Attempt, step: int, listed: Collection[bytes] = ()) -
         for child in state.started_children.values()
         if child.step in steps and not child.is_over
     )
-    leader.awaited = tuple(key for key, it in run.running_effects.items() if it.step in steps)
+    leader.awaited = tuple(
+        key for key, effect in run.running_effects.items() if effect.step in steps
+    )
     if not (children or listed or leader.awaited):
         return True
     call = run.open_call(leader)

@@ -95,12 +95,12 @@ def verify(run: Run, attempt: Attempt) -> None:
         _collect(run, attempt, "checks", partial(_settle_blame, finding.verdict))
         return
     before = state.rejected_before(step, output, attempt.sample)
-    standing = [it for it in before if it.recheck != "always"]
+    standing = [rejection for rejection in before if rejection.recheck != "always"]
     if standing:
         verdict = _rebuild_rejection(
-            [it for it in standing if it.certificate.verifier != MEMORY][-1]
+            [rejection for rejection in standing if rejection.certificate.verifier != MEMORY][-1]
         )
-        verdict = replace(verdict, is_fact=any(it.is_fact for it in standing))
+        verdict = replace(verdict, is_fact=any(rejection.is_fact for rejection in standing))
         if len(standing) > 1 or attempt.spec.voters or verdict.verifier.startswith(HUMAN):
             _collect(run, attempt, "checks", partial(_settle_repeat, verdict))
             return
@@ -590,7 +590,9 @@ def _origin(run: Run, step: int, output: bytes) -> tuple[str, float | None]:
     if not state.plan.step(step).voters:
         return run.host_plan.step(step).model, None
     samples = state.poll(step).authors(output, state.history(step).attempt)
-    voters = dict.fromkeys(it.voter for it in sorted(samples, key=lambda it: it.sample))
+    voters = dict.fromkeys(
+        sample.voter for sample in sorted(samples, key=lambda sample: sample.sample)
+    )
     prediction = samples[0].prediction if samples else None
     return MODEL_SEPARATOR.join(voters), prediction.probability if prediction else None
 
@@ -722,7 +724,7 @@ def _may_revise(run: Run, attempt: Attempt, verdict: VerificationResult, *, is_f
 def _find_last_model_call(run: Run, attempt: Attempt) -> tuple[bytes, ...]:
     """Return the calls that such a retry repeats. A child run needs a whole retry for its hint."""
     journal = run.state.step_progress(attempt.step).journal
-    has_children = any(it.step == attempt.step for it in run.state.started_children.values())
+    has_children = any(child.step == attempt.step for child in run.state.started_children.values())
     return () if journal is None or has_children else journal.find_last_model_call()
 
 
@@ -775,9 +777,13 @@ def _settle_repeat(
     last attempt. `found` has the findings of the checks that ran beside a remembered rejection.
     """
     is_known = verdict.blame is None and any(
-        (it.certificate.verifier, it.certificate.findings, it.recheck != "always")
+        (
+            rejection.certificate.verifier,
+            rejection.certificate.findings,
+            rejection.recheck != "always",
+        )
         == (verdict.verifier, verdict.findings, verdict.is_judged)
-        for it in _rejections_of(run, attempt)
+        for rejection in _rejections_of(run, attempt)
     )
     is_fact = verdict.is_fact or (attempt.rejection is not None and attempt.rejection.is_fact)
     verdict = with_findings(verdict, found)

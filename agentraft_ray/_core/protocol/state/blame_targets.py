@@ -56,12 +56,14 @@ def resolve_blame(state: RunState, accuser: int, verdict: VerificationResult) ->
         return _invalid(name, "an earlier step", [*map(plan.name, earlier)])
     if child := name[end + 1 :]:
         children = state.children_of(step)
-        visits = [it.name for it in state.current_visits() if it.step == step]
+        visits = [visit.name for visit in state.current_visits() if visit.step == step]
         child = find_latest_visit(child, visits) or child
         if child not in children:
-            names = dict.fromkeys(node_name(it) if it in visits else it for it in children)
+            names = dict.fromkeys(
+                node_name(child) if child in visits else child for child in children
+            )
             kind = "a checked node" if visits else "exactly one child run"
-            return _invalid(name, kind, [f"{name[:end]}/{it}" for it in names])
+            return _invalid(name, kind, [f"{name[:end]}/{inner_name}" for inner_name in names])
     if step == accuser and not child:
         return BlameTarget()
     if not goes_back:

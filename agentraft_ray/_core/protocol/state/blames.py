@@ -62,7 +62,9 @@ def awaits_recheck(state: RunState, step: int) -> bool:
         and blamed.accuser >= 0
         and not state.is_committed(blamed.accuser)
     }
-    is_needed = any(step == it or state.plan.depends_on(it, step) for it in accusers.values())
+    is_needed = any(
+        step == accuser or state.plan.depends_on(accuser, step) for accuser in accusers.values()
+    )
     return not is_needed and any(state.plan.depends_on(step, other) for other in accusers)
 
 
@@ -78,9 +80,14 @@ def has_kept(state: RunState, step: int, child: str, check: str) -> bool:
     if child and accusation in history.open_accusations:
         return state.children_of(step)[child].is_reviewed
     return state.is_committed(step) and any(
-        (it.kind, it.overruled_blame, it.output.digest, (it.name, it.inputs))
+        (
+            decision.kind,
+            decision.overruled_blame,
+            decision.output.digest,
+            (decision.name, decision.inputs),
+        )
         == ("accept", check, state.output_digest(step), state.subject(step))
-        for it in state.decisions.of(step)
+        for decision in state.decisions.of(step)
     )
 
 

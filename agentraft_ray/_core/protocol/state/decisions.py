@@ -106,7 +106,7 @@ class Decisions(msgspec.Struct, gc=False):
         self.by_step = {}
         for decision in decisions:
             self.by_step.setdefault(decision.step, []).append(decision)
-        self.undone = [it.effect for it in self.effect_answers if it.kind == "undone"]
+        self.undone = [answer.effect for answer in self.effect_answers if answer.kind == "undone"]
 
     def add(self, decision: HumanDecision) -> None:
         """Add a decision. An acceptance replaces its earlier stage, and a label its last form."""

@@ -49,12 +49,18 @@ def with_sources(decision: HumanDecision, sources: Iterable[bytes]) -> HumanDeci
 
 def select_effects(listed: Sequence[ListedEffect], names: Sequence[str]) -> list[ListedEffect]:
     """Return the effects with these ids or names, or all effects if there are no names."""
-    return [it for it in listed if not names or it.ref.id in names or it.call.name in names]
+    return [
+        effect
+        for effect in listed
+        if not names or effect.ref.id in names or effect.call.name in names
+    ]
 
 
 def selection_problem(listed: Sequence[ListedEffect], names: Sequence[str], answer: str) -> str:
     """Return the reason why the answer "same" or "undone" cannot apply to the effects, or ""."""
-    known = ", ".join(f"{it.ref.id} ({it.call.name})" for it in listed[:_MAX_NAMED_EFFECTS])
+    known = ", ".join(
+        f"{effect.ref.id} ({effect.call.name})" for effect in listed[:_MAX_NAMED_EFFECTS]
+    )
     if len(listed) > _MAX_NAMED_EFFECTS:
         known += ", ..."
     for name in names:
@@ -94,16 +100,16 @@ def answers_to(question: Question, answer: str, names: Sequence[str]) -> list[Ef
     if answer == "undone":
         answers = undoing(effects)
     elif answer == "same":
-        answers = [EffectAnswer("same", it.ref) for it in effects]
+        answers = [EffectAnswer("same", effect.ref) for effect in effects]
     elif answer == "continue":
-        answers = [EffectAnswer("continue", it.ref) for it in effects]
+        answers = [EffectAnswer("continue", effect.ref) for effect in effects]
     else:
         return []
     if call is None:
-        return [replace(it, content=question.output) for it in answers]
+        return [replace(answer, content=question.output) for answer in answers]
     return [
-        replace(it, call=call.id, content=call.content, is_compared=question.is_comparison)
-        for it in answers
+        replace(answer, call=call.id, content=call.content, is_compared=question.is_comparison)
+        for answer in answers
     ]
 
 

@@ -91,7 +91,9 @@ def rollback_question(reason: str, effects: Sequence[ListedEffect]) -> Question:
     listed = tuple(effects[:MAX_LISTED_EFFECTS])
     if len(listed) < len(effects):
         summary += f" Only the first {len(listed)} of {len(effects):,} effects are listed."
-    options = ("yes", "no") if all(it.is_unknown for it in listed) else ("yes", "no", "undone")
+    options = (
+        ("yes", "no") if all(effect.is_unknown for effect in listed) else ("yes", "no", "undone")
+    )
     return Question(_text(summary, listed, None, options), options, effects=listed)
 
 
@@ -128,7 +130,7 @@ def earlier_effect_question(
             "The step requests a new effect, which may repeat one of these earlier effects. If "
             "they are other actions and are still right, keep them."
         )
-    known = [it for it in effects if not it.is_unknown]
+    known = [effect for effect in effects if not effect.is_unknown]
     options: tuple[str, ...] = ("continue", "undone", "fail") if known else ("continue", "fail")
     if call and not call.is_child and known:
         options = ("same", *options)
@@ -179,7 +181,7 @@ def is_about_outcome(cause: WaitCause, options: Sequence[str]) -> bool:
 def _text(
     summary: str, effects: Sequence[ListedEffect], call: ListedCall | None, options: Sequence[str]
 ) -> str:
-    lines = [summary, *(f"Earlier: {_describe(it)} [{it.ref.id}]" for it in effects)]
+    lines = [summary, *(f"Earlier: {_describe(effect)} [{effect.ref.id}]" for effect in effects)]
     if call is not None:
         lines.append(f"New: {describe_call(call)}")
     lines += [f"{option}: {text}" for option, text in meanings(options, len(effects)).items()]

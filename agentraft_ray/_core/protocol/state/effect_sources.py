@@ -24,7 +24,9 @@ def find_sources(state: RunState, steps: Collection[int], position: int = 0) -> 
     These are the outputs of their ancestors, and of their earlier children without effects.
     """
     ancestors = {
-        it for step in steps for it in islice(state.plan.ancestors(step), MAX_CONTEXT_STEPS)
+        ancestor
+        for step in steps
+        for ancestor in islice(state.plan.ancestors(step), MAX_CONTEXT_STEPS)
     }
     outputs = [source_digest(state, step, state.output_digest(step)) for step in ancestors]
     results = [
@@ -63,11 +65,16 @@ def led_to_undone_effect(state: RunState, step: int, output: bytes) -> bool:
         return False
     source = source_digest(state, step, output)
     undone_at = [
-        it.at for it in state.decisions.on_effects if it.effect and source in it.effect.sources
+        decision.at
+        for decision in state.decisions.on_effects
+        if decision.effect and source in decision.effect.sources
     ]
     return bool(undone_at) and not any(
-        it and it.kind == "accept" and it.output.digest == output and it.at >= max(undone_at)
-        for it in (*state.decisions.of(step), state.decisions.chosen.get(step))
+        decision
+        and decision.kind == "accept"
+        and decision.output.digest == output
+        and decision.at >= max(undone_at)
+        for decision in (*state.decisions.of(step), state.decisions.chosen.get(step))
     )
 
 

@@ -40,9 +40,9 @@ def notes_for(state: RunState, step: int) -> tuple[Note, ...]:
         return inherited
     added: list[tuple[Note, tuple[str, ...]]] = [(note, ()) for note in inherited]
     rejections = [
-        (Note(it.note, it.at), it.remove_notes)
-        for it in state.decisions.of(step)
-        if it.kind == "reject"
+        (Note(decision.note, decision.at), decision.remove_notes)
+        for decision in state.decisions.of(step)
+        if decision.kind == "reject"
     ]
     notes: list[Note] = []
     for new, removed in heapq.merge(added, rejections, key=lambda change: change[0].at):

@@ -219,7 +219,9 @@ class Journal:
         path = self.find_path(child)
         if path is None:
             return {*self.outcomes, *self.effects}
-        outcomes = {path: self.before_checks.get(path, it) for path, it in self.outcomes.items()}
+        outcomes = {
+            path: self.before_checks.get(path, outcome) for path, outcome in self.outcomes.items()
+        }
         end = outcomes[path]
         later = {
             path
@@ -274,17 +276,19 @@ class Journal:
         The result is empty if a retry cannot continue from there: the agent had several
         conversations, or its reply has led to an effect or to a human's answer.
         """
-        replies = [it for it in self.outcomes.values() if it.conversation]
-        if len({it.conversation for it in replies}) != 1:
+        replies = [outcome for outcome in self.outcomes.values() if outcome.conversation]
+        if len({reply.conversation for reply in replies}) != 1:
             return ()
         start = replies[-1].position
-        later = {path: it for path, it in self.outcomes.items() if it.position >= start}
+        later = {
+            path: outcome for path, outcome in self.outcomes.items() if outcome.position >= start
+        }
         enclosing = {outer for path in self.effects for outer in enclosing_paths(path)}
         is_final = (
             start < self.retried_at
             or any(use.position > start for use in self.effects.values())
             or any(position > start for _, position in self.answered.values())
-            or any(path in enclosing or it.is_pinned for path, it in later.items())
+            or any(path in enclosing or outcome.is_pinned for path, outcome in later.items())
         )
         return () if is_final else tuple(later)
 

@@ -44,7 +44,10 @@ class KeptOutputs:
     def first_missing(self, plan: Plan) -> str:
         """Return the first step that must run, or the last step if all outputs are kept."""
         names = map(plan.name, _parents_first(plan))
-        return next((it for it in names if it not in self.steps), plan.name(plan.size - 1))
+        return next(
+            (step_name for step_name in names if step_name not in self.steps),
+            plan.name(plan.size - 1),
+        )
 
     def requests(
         self, origin: RunState, records: Sequence[Record], plan: Plan, now: float
@@ -208,7 +211,10 @@ def _has_output(state: RunState, step: int) -> bool:
         proposal.certificate and proposal.certificate.is_disagreement
     ):
         return False
-    return not any(it.kind == "reject" and it.at >= proposal.at for it in state.decisions.of(step))
+    return not any(
+        decision.kind == "reject" and decision.at >= proposal.at
+        for decision in state.decisions.of(step)
+    )
 
 
 def _request(

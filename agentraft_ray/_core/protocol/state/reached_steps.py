@@ -9,7 +9,7 @@ def find_reached_steps(state: RunState) -> set[int]:
     reached = {*state.ready, *state.histories, *state.kept_samples}
     reached.update(filter(state.is_committed, range(state.plan.size)))
     # A decision on an effect holds for all steps, so the step that stores it is arbitrary.
-    reached.update(it.step for it in state.decisions.all() if it.effect is None)
+    reached.update(decision.step for decision in state.decisions.all() if decision.effect is None)
     for effect in (state.started_children | state.effects).values():
         if effect.step is not None:
             reached.add(effect.step)

@@ -415,7 +415,9 @@ class RunState:
     @property
     def proposed(self) -> dict[int, OutputProposed]:
         """The outputs that wait for a verifier or a human, by step."""
-        return {step: it.proposal for step, it in self.progress.items() if it.proposal}
+        return {
+            step: progress.proposal for step, progress in self.progress.items() if progress.proposal
+        }
 
     def poll(self, step: int) -> Poll:
         """Return the samples of a step's open vote, which may be none."""
@@ -476,13 +478,13 @@ class RunState:
 
     def receivers_of(self, undone: Iterable[EffectRef]) -> list[int]:
         """Return the steps whose present work rests on any of these effects, earliest first."""
-        same = [it for it in self.decisions.effect_answers if it.kind == "same"]
+        same = [answer for answer in self.decisions.effect_answers if answer.kind == "same"]
         ids: set[bytes] = set()
         for ref in undone:
             if ref.lineage == self.lineage_root:
                 ids.add(ref.key)
             # A call that has received the effect of another run is recorded under its own id.
-            users = [*ref.via, *(it.call for it in same if it.effect.id == ref.id)]
+            users = [*ref.via, *(answer.call for answer in same if answer.effect.id == ref.id)]
             for user in users:
                 child = self.started_children.get(user)
                 if child:  # A step has received no receipt from a child that has failed.
@@ -500,7 +502,7 @@ class RunState:
     @property
     def blamed_steps(self) -> list[int]:
         """The steps that were blamed, and are neither rolled back nor kept yet."""
-        return [it.blame[0] for it in self.progress.values() if it.blame]
+        return [progress.blame[0] for progress in self.progress.values() if progress.blame]
 
     def is_stopped(self, step: int) -> bool:
         """Return True if a ready step must not work, because it may be rolled back.
@@ -587,9 +589,9 @@ class RunState:
     def effects_digest(self, step: int) -> bytes:
         """Return a digest of the effects of a step and its children, or b"" if there are none."""
         effects = sorted(
-            repr((key, it.result, it.generation, key in self.holders)).encode()
-            for key, it in (self.started_children | self.effects).items()
-            if it.step == step and it.has_acted
+            repr((key, effect.result, effect.generation, key in self.holders)).encode()
+            for key, effect in (self.started_children | self.effects).items()
+            if effect.step == step and effect.has_acted
         )
         return digest_of_parts(*effects) if effects else b""
 
@@ -629,7 +631,7 @@ class RunState:
     def effects_of(self, step: int) -> dict[bytes, Effect]:
         """Return the effects and child runs of a step and of the removed steps."""
         known = self.started_children | self.effects
-        return {key: it for key, it in known.items() if it.step in (step, None)}
+        return {key: effect for key, effect in known.items() if effect.step in (step, None)}
 
     def has_requested_effects(self, step: int) -> bool:
         """Return True if a step's journal has an effect, or a child run with effects."""
@@ -642,7 +644,7 @@ class RunState:
 
     def has_own_effects(self, step: int) -> bool:
         """Return True if a step has started an effect itself, and not only child runs."""
-        return any(not it.is_child for it in self.effects_of(step).values())
+        return any(not effect.is_child for effect in self.effects_of(step).values())
 
     def waiting_outputs(self, step: int) -> list[Payload]:
         """Return a step's waiting output, or all candidates of a vote that has no winner."""
@@ -808,7 +810,9 @@ class RunState:
 
     def find_node(self, step: int, name: str) -> bytes | None:
         """Return the id of a step's child run if it is the visit of a checked node, or None."""
-        keys = (key for key, it in self.nodes.items() if (it.step, it.name) == (step, name))
+        keys = (
+            key for key, visit in self.nodes.items() if (visit.step, visit.name) == (step, name)
+        )
         return next(keys, None)
 
     def list_ids_before_node(self, step: int, name: str) -> set[bytes]:

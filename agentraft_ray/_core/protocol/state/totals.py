@@ -96,7 +96,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             reviewed_at=_reviewed_at(state) if decisions.chosen else 0.0,
             refusals=tuple(decisions.refusals("action")),
             effect_decisions=decisions.on_effects,
-            has_acting_children=any(it.has_acted for it in state.started_children.values()),
+            has_acting_children=any(child.has_acted for child in state.started_children.values()),
             retried_index=state.reopened_position,
             needs_value=any(progress.unfilled for progress in state.progress.values()),
             rejections=state.rejected_count - state.inherited_rejections,
@@ -118,8 +118,10 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
                 decisions.by_step or state.proposed or state.started_children or state.parked
             ),
             objections=tuple(
-                msgspec.structs.replace(it, output=msgspec.structs.replace(it.output, data=None))
-                for it in state.objections()
+                msgspec.structs.replace(
+                    objection, output=msgspec.structs.replace(objection.output, data=None)
+                )
+                for objection in state.objections()
             ),
             accepted=state.impact.accepted,
             steps=_steps(state) if state.plan.width > 1 else {},
@@ -156,18 +158,18 @@ def _reviewed_at(state: RunState) -> float:
     if chosen is None or chosen.about == "label" or chosen.is_bulk:
         return 0.0
     replaces_value = any(
-        it.kind == "accept"
-        and it.inputs == chosen.inputs
-        and it.output.digest != chosen.output.digest
-        for it in state.decisions.of(last)
-        if it.about == "label" or it.edited_by is not None
+        decision.kind == "accept"
+        and decision.inputs == chosen.inputs
+        and decision.output.digest != chosen.output.digest
+        for decision in state.decisions.of(last)
+        if decision.about == "label" or decision.edited_by is not None
     )
     return chosen.at if chosen.edited_by is not None or replaces_value else 0.0
 
 
 def _score(state: RunState) -> float | None:
     scores = [score for score, _ in state.impact.verdicts.values()]
-    scores += [it.score for key, it in state.started_children.items() if key in state.holders]
+    scores += [child.score for key, child in state.started_children.items() if key in state.holders]
     scores += [wait.score for wait in state.parked or () if wait.children and wait.cause]
     return max((score for score in scores if score is not None), default=None)
 

@@ -153,17 +153,19 @@ class Poll:
     @property
     def last_stage(self) -> list[SampleRecorded]:
         """The samples of the last stage that ran."""
-        return [it for it in self.samples if it.attempt == self.samples[-1].attempt]
+        return [sample for sample in self.samples if sample.attempt == self.samples[-1].attempt]
 
     @property
     def culprit(self) -> str:
         """The `Wait.culprit` of a vote without a winner. A broken voter needs a repair first."""
         if missing := missing_votes(self.last_stage):
             return missing
-        if checks := {it.finding.check for it in self.outputs.values() if it.finding}:
+        if checks := {output.finding.check for output in self.outputs.values() if output.finding}:
             return "+".join(sorted(checks))
         return (
-            "abstained" if all(it.has_abstained for it in self.last_stage) else "different answers"
+            "abstained"
+            if all(sample.has_abstained for sample in self.last_stage)
+            else "different answers"
         )
 
     def calls_of_unusable(self, attempt: int) -> tuple[int, ...]:

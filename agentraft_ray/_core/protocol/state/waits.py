@@ -102,11 +102,11 @@ def identify_waits(state: RunState) -> tuple[Wait, ...]:
             found.append(wait)
             continue
         identified = [
-            replace(wait, id=it.id, message=it.question.text)
-            if it.about == "question"
-            else replace(wait, id=it.id)
-            for it in _waits_of_step(state, step)
-            if _KINDS.get(it.about, "approval") == wait.kind
+            replace(wait, id=other.id, message=other.question.text)
+            if other.about == "question"
+            else replace(wait, id=other.id)
+            for other in _waits_of_step(state, step)
+            if _KINDS.get(other.about, "approval") == wait.kind
         ]
         found += identified or [wait]
     return tuple(found)
@@ -274,8 +274,12 @@ def _bulk_skip_reason(state: RunState, wait: OpenWait) -> str:
     proposal = state.step_progress(wait.step).proposal
     if proposal and proposal.certificate and proposal.certificate.has_fault:
         return f"a verifier of step {step!r} could not run."
-    earlier = [it for it in earlier_decisions(state, wait) if not it.confirms(wait.subject)]
-    if any(it.is_refusal or not it.is_bulk for it in earlier):
+    earlier = [
+        decision
+        for decision in earlier_decisions(state, wait)
+        if not decision.confirms(wait.subject)
+    ]
+    if any(decision.is_refusal or not decision.is_bulk for decision in earlier):
         what = "start" if wait.about == "running" else "output"
         return f"a reviewer has decided on an earlier {what} of step {step!r}."
     return " ".join(map(describe_objection, state.objections()))

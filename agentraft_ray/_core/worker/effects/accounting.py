@@ -141,8 +141,8 @@ class Accounting:
         call = self._call
         assert call is not None
         catalog = self._catalog
-        answers = [it.effect for it in catalog.decided.decisions if it.effect]
-        undone = [it for it in answers if it.undone_call == call.content]
+        answers = [decision.effect for decision in catalog.decided.decisions if decision.effect]
+        undone = [answer for answer in answers if answer.undone_call == call.content]
         if not undone or undone[-1].content == call.content:  # That human has seen this call.
             return
         answer = undone[-1]
@@ -263,7 +263,9 @@ class Accounting:
                 history.excuse(known)
             else:
                 found[known] = standing
-        found = {known: it for known, it in found.items() if not history.has_requested(known.id)}
+        found = {
+            known: effect for known, effect in found.items() if not history.has_requested(known.id)
+        }
         if self._call is not None and history.claims.is_left(self._scope):
             for known in history.find_requested_beside(self._scope):
                 found[known] = outermost(await self._catalog.effects_of(known))
@@ -336,7 +338,7 @@ class Accounting:
     async def _find_abandoned(self) -> list[StartedEffect]:
         """Return the effects that one child has left to another, which has since given them up."""
         history = self._history
-        children = {it.id for it in history.known.values() if it.is_due}
+        children = {effect.id for effect in history.known.values() if effect.is_due}
         passed_on = [
             answer.effect
             for decision in self._catalog.decided.decisions
@@ -349,9 +351,9 @@ class Accounting:
             abandoned_effects,
             run_id=self._execution.host.ctx.run_id,
             passed_on=passed_on,
-            dropped={it for it in children if not history.has_requested(it)},
+            dropped={child for child in children if not history.has_requested(child)},
         )
-        return [it for it in await self._execution.use_logs(read) if it.stands]
+        return [effect for effect in await self._execution.use_logs(read) if effect.stands]
 
     async def _find_repeated(self, call: NewCall) -> list[StartedEffect]:
         """Return the effects that the call may repeat, even if the step knows them."""

@@ -49,7 +49,8 @@ class CallApproval:
         for rule in (*rules, _NO_RULE):
             action = replace(self._action, rule=rule)
             is_refused = any(
-                it.origin != "elsewhere" and it.decision.action == action for it in gate.refusals
+                refusal.origin != "elsewhere" and refusal.decision.action == action
+                for refusal in gate.refusals
             )
             if is_refused or (
                 self.question_id(rule, position) in gate.asked
@@ -96,7 +97,7 @@ class CallApproval:
 
     def _earlier(self) -> HumanDecision | None:
         refusals = reversed(self._gate.refusals)
-        return next((it.decision for it in refusals if self._is_covered(it)), None)
+        return next((refusal.decision for refusal in refusals if self._is_covered(refusal)), None)
 
     def _is_covered(self, refusal: RefusedAction) -> bool:
         refused = refusal.decision.action

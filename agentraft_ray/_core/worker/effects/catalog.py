@@ -74,8 +74,8 @@ class EffectCatalog:
             and (
                 child_id in answer.effect.via
                 or any(
-                    (it.kind, it.call) == ("same", child_id)
-                    for it in self.answers_about(answer.effect)
+                    (other.kind, other.call) == ("same", child_id)
+                    for other in self.answers_about(answer.effect)
                 )
             )
         }
@@ -86,13 +86,17 @@ class EffectCatalog:
         Those outputs were kept, or a human has accepted their repetition. Anything else may be the
         old mistake in new words.
         """
-        has_model = any(it.is_generated for it in scope.with_ancestors())
+        has_model = any(ancestor.is_generated for ancestor in scope.with_ancestors())
         return undone.is_doubted or has_model or not self.decided.sources.issubset(undone.sources)
 
     def based_on(self, source: bytes) -> tuple[HumanDecision, ...]:
         """Return the decisions that undo effects with this one of the `EffectAnswer.sources`."""
         decisions = self.decided.decisions
-        return tuple(it for it in decisions if it.effect and source in it.effect.sources)
+        return tuple(
+            decision
+            for decision in decisions
+            if decision.effect and source in decision.effect.sources
+        )
 
     async def effects_of(self, known: KnownEffect) -> list[StartedEffect]:
         """Return an effect, or the effects of a child run."""
@@ -124,7 +128,7 @@ class EffectCatalog:
             if is_settled and key not in self._seen_settled:
                 self._seen_settled.add(key)
                 self.settled[effect.ref.id] = effect
-        return [it.with_answers(self._answers.get(it.action.id, ())) for it in effects]
+        return [effect.with_answers(self._answers.get(effect.action.id, ())) for effect in effects]
 
     async def _at(self, position: int) -> list[StartedEffect]:
         if position in self._read:

@@ -191,7 +191,7 @@ class ChildCall(StepCall):
         """Return the decisions that have undone effects of the child since its latest record."""
         seen = earlier.child.undone if earlier.child else ()
         undone = self._history.catalog.undone_in(earlier.id)
-        return tuple(self._for_child(it) for name, it in undone.items() if name not in seen)
+        return tuple(self._for_child(undo) for name, undo in undone.items() if name not in seen)
 
     def _for_child(self, undone: HumanDecision) -> HumanDecision:
         """Return a decision with this step's doubt, because a child sees only its own outputs."""
@@ -393,7 +393,9 @@ class ChildCall(StepCall):
             records = await self.execution.use_logs(lambda logs: logs.records(earlier.name))
         except RunNotFound, RunExpired:
             return False
-        return any(isinstance(it, CallRecorded) and it.stage == "void" for it, _ in records)
+        return any(
+            isinstance(record, CallRecorded) and record.stage == "void" for record, _ in records
+        )
 
     async def _account_for_earlier_effects(self) -> None:
         """Ask a human before a child with a new task, or another try, could repeat an effect."""
@@ -601,8 +603,10 @@ class ChildCall(StepCall):
         execution = self.execution
         execution.budget.note_child(result, "ended")
         await self._adopt_answers(result)
-        known = {it.decision.id for it in self._gate.refusals}
-        if refusals := tuple(it for it in result.totals.refusals if it.id not in known):
+        known = {refusal.decision.id for refusal in self._gate.refusals}
+        if refusals := tuple(
+            refusal for refusal in result.totals.refusals if refusal.id not in known
+        ):
             await execution.request(ReadEffects(decisions=refusals))
             self._gate.refusals += tuple(map(RefusedAction, refusals))
         self.scope.charge(result.cost.to_cost())  # Only the trace shows this amount.

@@ -111,7 +111,7 @@ class ChildSpec:
         notes = self.replay.notes
         if self.hint is None and self.info.name == self.replay.noted_child:
             return notes
-        return tuple(it for it in notes if it.text in hint or it.text in (self.hint or ""))
+        return tuple(note for note in notes if note.text in hint or note.text in (self.hint or ""))
 
     def revision(
         self, earlier: CallRecorded, known: KnownEffect, *, in_fork: bool, replaces: bool = False

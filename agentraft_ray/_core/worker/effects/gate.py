@@ -59,8 +59,12 @@ class Gate:
 
     def refusal_of_tool(self, name: str) -> HumanDecision | None:
         """Return the latest refusal of a tool's call before this attempt, or None."""
-        earlier = (it.decision for it in reversed(self.refusals) if it.origin != "attempt")
-        return next((it for it in earlier if it.action and it.action.name == name), None)
+        earlier = (
+            refusal.decision for refusal in reversed(self.refusals) if refusal.origin != "attempt"
+        )
+        return next(
+            (refusal for refusal in earlier if refusal.action and refusal.action.name == name), None
+        )
 
     def fresh_scope(self, effect: Scope) -> Scope:
         """Return a new scope for the calls of one guard check, so that they are never replayed."""

@@ -93,7 +93,9 @@ def describe_cause(error: BaseException, outage: Outage | None) -> str:
     """
     causes = causes_of(error)
     response = find_response(error)
-    original = next((it for it in causes if not isinstance(it, ToolReport | CallFailed)), error)
+    original = next(
+        (cause for cause in causes if not isinstance(cause, ToolReport | CallFailed)), error
+    )
     text = type(original).__name__ if response is None else f"HTTP {response.status}"
     return f"{text} from {outage.endpoint}" if outage and outage.endpoint else text
 

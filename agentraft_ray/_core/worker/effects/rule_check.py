@@ -97,7 +97,10 @@ class RuleCheck:
 
     def blame(self) -> OutputRejected | None:
         """Return the error that ends the attempt if the latest check has blamed an earlier step."""
-        return next((OutputRejected(it.hint, blame=it.blame) for it in self._blaming), None)
+        return next(
+            (OutputRejected(objection.hint, blame=objection.blame) for objection in self._blaming),
+            None,
+        )
 
     async def wait(self, position: int) -> None:
         """Wait for the service or the human that the latest check needs."""

@@ -64,7 +64,7 @@ class Siblings:
     @property
     def has_replaced_effects(self) -> bool:
         """Whether a replaced child has acted, so that a new child might repeat its effects."""
-        return any(it.has_acted for replaced in self._replaced.values() for it in replaced)
+        return any(effect.has_acted for replaced in self._replaced.values() for effect in replaced)
 
     async def named_ids(self) -> set[bytes]:
         """Return the ids of the earlier children that later calls can replace by name."""
@@ -80,7 +80,9 @@ class Siblings:
     async def _read(self) -> dict[str, list[CallRecorded]]:
         attempt = self._execution.host.ctx.attempt
         found = dict[str, list[CallRecorded]]()
-        for known in [it for it in self._history.known.values() if it.is_child and it.is_own]:
+        for known in [
+            effect for effect in self._history.known.values() if effect.is_child and effect.is_own
+        ]:
             record = await self._execution.read(known.position)
             child = record.child
             name = ""

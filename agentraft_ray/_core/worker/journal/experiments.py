@@ -128,9 +128,17 @@ class ExperimentInterceptor:
         shown = None if call.spec.arguments else encode_arguments(trace.arguments(), Limits())
         key = call_key(trace.name, call.spec.arguments, shown.data if shown else None)
         equal = [result for result in scope.results if result.key == key]
-        own = [it for it in equal if (it.place, it.step) == (scope.place, call.ctx.step_name)]
+        own = [
+            receipt
+            for receipt in equal
+            if (receipt.place, receipt.step) == (scope.place, call.ctx.step_name)
+        ]
         # If the call has moved to another step, it continues where the earlier steps have ended.
-        later = [it for it in equal if it.place != scope.place or it.step not in call.ctx.outputs]
+        later = [
+            receipt
+            for receipt in equal
+            if receipt.place != scope.place or receipt.step not in call.ctx.outputs
+        ]
         results = own or later
         ordinal = self._count(key, call)
         return results[ordinal] if ordinal < len(results) else None
@@ -144,7 +152,14 @@ class ExperimentInterceptor:
 
     def _find_receipt(self, call: InterceptedCall) -> Receipt | None:
         wanted = (call.spec.trace.name if call.spec.trace else "", call.spec.arguments)
-        return next((it for it in self._scope.receipts if (it.name, it.arguments) == wanted), None)
+        return next(
+            (
+                receipt
+                for receipt in self._scope.receipts
+                if (receipt.name, receipt.arguments) == wanted
+            ),
+            None,
+        )
 
     async def _receipt(self, call: InterceptedCall, name: str) -> bytes:
         """Return the batch's result of an equal effect, or else an empty value."""

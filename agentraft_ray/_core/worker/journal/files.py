@@ -160,7 +160,14 @@ class FileJournal:
 
     def _outer_call(self, scope: Scope) -> Scope | None:
         queues = self._queues.values()
-        return next((it for it in scope.ancestors if any(it in queue for queue in queues)), None)
+        return next(
+            (
+                ancestor
+                for ancestor in scope.ancestors
+                if any(ancestor in queue for queue in queues)
+            ),
+            None,
+        )
 
     # --- recording ---
 
@@ -232,7 +239,11 @@ class FileJournal:
                 changes |= latest_changes(folder, entries_of(self.copy.folder).base)
             moved = {path: self._relocate(entry) for path, entry in changes.items()}
             self.copy.write(
-                {path: it for path, it in moved.items() if it != self.copy.entry_at(now, path)}
+                {
+                    path: entry
+                    for path, entry in moved.items()
+                    if entry != self.copy.entry_at(now, path)
+                }
             )
 
         await self._in_thread(write)
@@ -280,7 +291,9 @@ class FileJournal:
             if record.is_repeat or key in self._applied:  # The copy has had these changes.
                 return
             self._applied.add(key)
-        changes: Changes = {os.fsdecode(path): self._relocate(it) for path, it in files.ignored}
+        changes: Changes = {
+            os.fsdecode(path): self._relocate(ignored) for path, ignored in files.ignored
+        }
         conflicts = []
         for change in files.changes:
             path = os.fsdecode(change.path)
@@ -309,7 +322,7 @@ class FileJournal:
     async def substitute(self, record: CallRecorded) -> None:
         """Write the files of a call whose recorded result an evaluation uses instead of a run."""
         if (files := RecordedFiles.of(record)) is not None:
-            recorded = [*files.ignored, *((it.path, it.new) for it in files.changes)]
+            recorded = [*files.ignored, *((change.path, change.new) for change in files.changes)]
             changes = {os.fsdecode(path): self._relocate(entry) for path, entry in recorded}
             await self._in_thread(lambda: self.copy.write(changes))
 

@@ -218,7 +218,9 @@ def encode_actions(actions: Sequence[TracedCall], max_bytes: int) -> Payload | N
 def encode_node_calls(calls: Sequence[TracedCall], max_bytes: int) -> Payload:
     """Encode the trace of a checked node like `encode_actions`, but in its given order."""
     names = (*_ACTION_FIELDS, "system_id")
-    return _encode_calls([{name: getattr(it, name) for name in names} for it in calls], max_bytes)
+    return _encode_calls(
+        [{name: getattr(call, name) for name in names} for call in calls], max_bytes
+    )
 
 
 def _encode_calls(calls: list[dict[str, Any]], max_bytes: int) -> Payload:
