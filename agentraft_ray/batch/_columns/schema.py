@@ -4,11 +4,12 @@ The typed output columns are stored with the batch as a map from field names to 
 a process without the pipeline exports the same schema.
 """
 
+import dataclasses
 import functools
 import json
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, Protocol
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Protocol, get_args
 
 from agentraft_ray._batch_table.entry import Entry
 from agentraft_ray._files.file import File
@@ -61,27 +62,24 @@ _OUTPUT = ""  # The field name that stands for the whole output.
 _OTHER = "\0"  # The name for outputs without fields, if other outputs have fields.
 _PLAIN_SCALARS = frozenset({bool, int, float, str})
 _EFFECT = dict.fromkeys(("name", "step", "status", "arguments", "result"), "text")
-_BOOKKEEPING = {
-    "id": "text",
-    "position": "int",
-    "cause": "text",
-    "attempts": "int",
-    "tokens": "int",
-    "usd": "float",
-    "usd_at_least": "float",
-    "seconds": "float",
-    "effects": f"list:record:{json.dumps(_EFFECT)}",
-    "run_id": "text",
-    "input_changed": "bool",
-    "outdated": "bool",
-    "accepted": "text",
-    "edited_by": "text",
-    "pipeline_version": "text",
-    "score": "float",
-    "finding": "text",
-    "model": "text",
-    "probability": "float",
-}
+_SCALAR_TYPES = {str: "text", int: "int", float: "float", bool: "bool"}
+_COST_FIELDS = ("tokens", "usd", "usd_at_least", "seconds")
+_NOT_BOOKKEEPING = ("status", "reason", "output", "code_digest", "inputs", "answer")
+
+
+def _list_bookkeeping_columns() -> Iterator[tuple[str, str]]:
+    """Yield the name and the type of a column for each field of `BatchRow`, in their order."""
+    for field in dataclasses.fields(BatchRow):
+        name = field.name
+        if name == "cost":
+            yield from ((part, "int" if part == "tokens" else "float") for part in _COST_FIELDS)
+        elif name == "effects":
+            yield name, f"list:record:{json.dumps(_EFFECT)}"
+        elif name not in _NOT_BOOKKEEPING:
+            yield name, _SCALAR_TYPES[next(iter(get_args(field.type)), field.type)]
+
+
+_BOOKKEEPING = dict(_list_bookkeeping_columns())
 _OUTDATED = "The output is outdated, because the row has a new input, or was run or checked again."
 _STALE = "The output is from another version of the pipeline. Retry the stale rows."
 
@@ -419,15 +417,12 @@ class ResultRows:
 
 
 def _bookkeeping(row: BatchRow) -> Record:
-    return {
-        "id": row.id,
+    cells = {
+        name: getattr(row.cost if name in _COST_FIELDS else row, name) for name in _BOOKKEEPING
+    }
+    return cells | {
         "position": None if row.position < 0 else row.position,
         "cause": row.cause or None,
-        "attempts": row.attempts,
-        "tokens": row.cost.tokens,
-        "usd": row.cost.usd,
-        "usd_at_least": row.cost.usd_at_least,
-        "seconds": row.cost.seconds,
         "effects": [
             {
                 "name": effect.name,
@@ -438,16 +433,6 @@ def _bookkeeping(row: BatchRow) -> Record:
             }
             for effect in row.effects
         ],
-        "run_id": row.run_id,
-        "input_changed": row.input_changed,
-        "outdated": row.outdated,
-        "score": row.score,
-        "finding": row.finding,
-        "model": row.model,
-        "probability": row.probability,
-        "accepted": row.accepted,
-        "edited_by": row.edited_by,
-        "pipeline_version": row.pipeline_version,
     }
 
 
