@@ -33,7 +33,11 @@ def is_compressed(name: str) -> bool:
 @contextlib.contextmanager
 def open_lines(file: TableFile, newline: str = "\n") -> Iterator[IO[str]]:
     """Open the text of a file. See `open` for `newline`."""
-    with file.open() as raw, open_text(_decompress(raw, file.name), file.name, newline) as text:
+    with (
+        file.open() as raw,
+        _decompressing(raw, file.name) as data,
+        open_text(data, file.name, newline) as text,
+    ):
         yield text
 
 
@@ -49,9 +53,11 @@ def read_lines(file: TableFile, newline: str = "\n") -> Iterator[str]:
                 line = text.readline(_SKIPPED_CHARS)
 
 
-def _decompress(raw: IO[bytes], name: str) -> Any:
-    start = raw.peek(2) if isinstance(raw, io.BufferedReader) else None
+@contextlib.contextmanager
+def _decompressing(raw: Any, name: str) -> Iterator[Any]:
     if name.lower().endswith(_ZSTANDARD):
-        return raw if start == b"" else zstd.ZstdFile(raw)  # An empty shard has no frame.
-    has_magic = start is not None and start.startswith(_GZIP_MAGIC)
-    return gzip.GzipFile(fileobj=raw) if has_magic or is_compressed(name) else raw
+        with io.BufferedReader(raw) as buffered:
+            yield zstd.ZstdFile(buffered) if buffered.peek(1) else buffered  # It may be empty.
+    else:
+        has_magic = isinstance(raw, io.BufferedReader) and raw.peek(2).startswith(_GZIP_MAGIC)
+        yield gzip.GzipFile(fileobj=raw) if has_magic or is_compressed(name) else raw

@@ -62,7 +62,7 @@ _OUTPUT = ""  # The field name that stands for the whole output.
 _OTHER = "\0"  # The name for outputs without fields, if other outputs have fields.
 _PLAIN_SCALARS = frozenset({bool, int, float, str})
 _EFFECT = dict.fromkeys(("name", "step", "status", "arguments", "result"), "text")
-_SCALAR_TYPES = {str: "text", int: "int", float: "float", bool: "bool"}
+_SCALAR_TYPES: dict[Any, str] = {str: "text", int: "int", float: "float", bool: "bool"}
 _COST_FIELDS = ("tokens", "usd", "usd_at_least", "seconds")
 _NOT_BOOKKEEPING = ("status", "reason", "output", "code_digest", "inputs", "answer")
 
