@@ -783,16 +783,18 @@ def _reply(run_id: str, answer: bool | AgentRaftError | None) -> SubmissionAccep
     if answer is None:
         return SubmissionAccepted(
             run_id,
-            False,
-            UNKNOWN_DEFINITION,
-            "The pipeline definition must be registered before its runs are submitted.",
+            created=False,
+            error=UNKNOWN_DEFINITION,
+            message="The pipeline definition must be registered before its runs are submitted.",
         )
     if isinstance(answer, bool):
         return SubmissionAccepted(run_id, answer)
     if isinstance(answer, AtCapacity):
-        return SubmissionAccepted(run_id, False, COORDINATOR_FULL)
+        return SubmissionAccepted(run_id, created=False, error=COORDINATOR_FULL)
     failure = build_failure(run_id, answer)
-    return SubmissionAccepted(run_id, False, failure.error, failure.message, failure.fields)
+    return SubmissionAccepted(
+        run_id, created=False, error=failure.error, message=failure.message, fields=failure.fields
+    )
 
 
 @dataclass(frozen=True, slots=True)

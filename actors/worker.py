@@ -92,7 +92,7 @@ class LentSlots:
         )
         if threads is not None:
             threads.release_slot()
-        request.client_queue.put(StepWaits(request.message.ticket, True))
+        request.client_queue.put(StepWaits(request.message.ticket, waits=True))
         self._jobs.leave_slot()
 
     def take_back(self, request: Request) -> None:
@@ -103,7 +103,7 @@ class LentSlots:
             threads.reclaim_slot()
         self._jobs.take_slot()
         if not request.is_settled:
-            request.client_queue.put(StepWaits(request.message.ticket, False))
+            request.client_queue.put(StepWaits(request.message.ticket, waits=False))
 
 
 class CoordinatorRecorder:

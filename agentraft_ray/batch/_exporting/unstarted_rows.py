@@ -54,9 +54,11 @@ async def read_unstarted(
                 # Another first row suggests that the file has been reused for other data.
                 has_unread &= is_same or place > 0
                 if entry is None and has_unread and not row.is_blank:
-                    found.append(UnstartedRow(_unread_entry(row, place, head), row.task, True))
+                    found.append(
+                        UnstartedRow(_unread_entry(row, place, head), row.task, is_unread=True)
+                    )
                 elif entry is not None and is_same and entry.position in positions:
-                    found.append(UnstartedRow(entry, row.task, False))
+                    found.append(UnstartedRow(entry, row.task, is_unread=False))
                 place += 1
             yield found
     except (InvalidConfig, OSError) as error:

@@ -6,6 +6,7 @@ The id contains a label for each step whose code differs from the code that the 
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from msgspec import msgpack
 
@@ -18,6 +19,18 @@ from agentraft_ray._core.compiler.versions import short_digest
 from agentraft_ray._core.protocol.data.plan import Plan, PlanSpec, plan_of
 from agentraft_ray._util.version_ids import covers, with_code, without_code
 from agentraft_ray.batch._rows.code_labels import inherited_label, label_code
+
+
+class _VersionFields(NamedTuple):
+    """The fields of a batch's table that store a version. Without `work`, `steps` applies."""
+
+    steps: str
+    work: str
+    plan: str
+
+    @classmethod
+    def of(cls, version: str) -> _VersionFields:
+        return cls(f"v{version}", f"w{version}", f"p{version}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +80,7 @@ class PipelineVersion:
     @classmethod
     async def read(cls, table: BatchTable, version: str) -> PipelineVersion | None:
         """Return a stored version without its `code`, or None if no row has run under it."""
-        fields = f"v{version}", f"w{version}", f"p{version}"
+        fields = _VersionFields.of(version)
         steps, work, spec = map((await table.read(fields))[1].get, fields)
         if steps is None or spec is None:
             return None
@@ -81,15 +94,16 @@ class PipelineVersion:
     async def store(self, table: BatchTable, compiled: CompiledPipeline, code: str) -> None:
         """Store the digests with which later versions are compared. `code` is the `Entry.code`."""
         functions = functions_field(self.id, code)
+        fields = _VersionFields.of(self.id)
 
         async def write(transaction: Transaction) -> None:
-            transaction.writes[f"v{self.id}"] = msgpack.encode(self.steps)
-            transaction.writes[f"p{self.id}"] = msgpack.encode(self.plan.spec)
+            transaction.writes[fields.steps] = msgpack.encode(self.steps)
+            transaction.writes[fields.plan] = msgpack.encode(self.plan.spec)
             digests = PipelineCode(compiled.pipeline, compiled.verifier).function_digests()
             by_key = {short_digest(name): digest for name, digest in digests.items()}
             transaction.writes[functions] = msgpack.encode(by_key)
             if self.work != self.steps:
-                transaction.writes[f"w{self.id}"] = msgpack.encode(self.work)
+                transaction.writes[fields.work] = msgpack.encode(self.work)
 
         if not (await table.read([functions]))[1]:
             await table.transact(write)
@@ -98,7 +112,7 @@ class PipelineVersion:
         """Return the steps that differ in a row's version, or all steps if that is unknown."""
         changed = set[str]()
         for part in set(ids.split("+")) - {self.id}:
-            steps = await self._read_digests(table, part, [f"v{part}"])
+            steps = await self._read_digests(table, part, [_VersionFields.of(part).steps])
             changed |= {name for name, own in self.steps.items() if not covers(own, steps[name])}
         return changed
 
@@ -107,7 +121,8 @@ class PipelineVersion:
         changed = set[str]()
         for part in ids.split("+"):
             if names := await self.find_changed_steps(table, part):
-                work = await self._read_digests(table, part, [f"w{part}", f"v{part}"])
+                fields = _VersionFields.of(part)
+                work = await self._read_digests(table, part, [fields.work, fields.steps])
                 changed |= {name for name in names if not covers(self.work[name], work[name])}
         return changed
 

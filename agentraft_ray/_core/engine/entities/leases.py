@@ -99,7 +99,7 @@ class EntityLeases:
         self._granted[hold_id] = tables
         if len(self._granted) > _MAX_GRANTED:
             del self._granted[next(iter(self._granted))]
-        return LeaseReply(True, is_unchanged=is_unchanged)
+        return LeaseReply(is_granted=True, is_unchanged=is_unchanged)
 
     async def _try_one(self, table: EntityTable, hold_id: str, own: Hold) -> LeaseReply:
         while True:
@@ -177,7 +177,7 @@ class EntityLeases:
             if hold_id not in (await table.update(mark)).holds:
                 return LeaseReply()
         self._granted[hold_id] = tables
-        return LeaseReply(True)
+        return LeaseReply(is_granted=True)
 
     async def _end(self, hold_id: str, own: Hold) -> LeaseReply:
         operation = own.request.operation

@@ -125,7 +125,9 @@ def find_draft(state: RunState, step: int) -> RejectedDraft | None:
         # A fork has the reviewer's decision, but not the calls behind its output.
         calls = draft.calls if draft and draft.digest == noted.output.digest else ()
         if noted.inputs == state.context_digest(step):
-            draft = RejectedDraft(calls, noted.output.digest, noted.inputs, True, noted.output)
+            draft = RejectedDraft(
+                calls, noted.output.digest, noted.inputs, is_noted=True, output=noted.output
+            )
     if draft is None or not (draft.calls or draft.output):
         return None
     return draft if draft.context == state.context_digest(step) else None

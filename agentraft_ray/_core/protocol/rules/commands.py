@@ -120,7 +120,14 @@ def _take_send_back(run: Run, command: SendBack) -> None:
         run.abandon(run.attempts[step])
     blamed = command.rejection.step
     run.persist(
-        CommandTaken(_to_logged_command(command, b""), True, run.now, step, command.lineage, blamed)
+        CommandTaken(
+            _to_logged_command(command, b""),
+            applied=True,
+            at=run.now,
+            step=step,
+            lineage=command.lineage,
+            blame=blamed,
+        )
     )
     _record(run, [command.rejection])
 

@@ -227,12 +227,14 @@ def _request(
         commit = records[origin.position(step)]
         assert isinstance(commit, StepCommitted)
         passed = tuple(sorted(known & wanted))
-        return CheckRequested(step, commit.output, commit.certificate, commit.cost, True, passed)
+        return CheckRequested(
+            step, commit.output, commit.certificate, commit.cost, is_committed=True, passed=passed
+        )
     if step in origin.checks:
         request = origin.checks[step].request
     else:
         assert proposal is not None
-        request = CheckRequested(step, proposal.output, None, proposal.cost, False)
+        request = CheckRequested(step, proposal.output, None, proposal.cost, is_committed=False)
     verdict = request.certificate
     standing = frozenset(request.passed)
     undecided = frozenset(request.undecided)

@@ -496,7 +496,14 @@ class Accounting:
             is_open = self._history.is_open(ref.via[0] if ref.via else ref.key)
             if not is_open and not await self._is_changing(effect):
                 release = LeaseRequest(
-                    "resolve", -1, details.entities, True, ref.key, ref.lineage, b"", details.name
+                    operation="resolve",
+                    number=-1,
+                    keys=details.entities,
+                    is_named=True,
+                    effect=ref.key,
+                    lineage=ref.lineage,
+                    path=b"",
+                    name=details.name,
                 )
                 await execution.recorder.lease(release)
 

@@ -78,7 +78,7 @@ class EntityLease:
             NonRetryableError: Nested effects are deadlocked.
         """
         if not self.keys:
-            return LeaseReply(True, is_unchanged=True)
+            return LeaseReply(is_granted=True, is_unchanged=True)
         request = replace(self._request, is_retry=is_retry)
         held_earlier = self._may_hold
         self._may_hold = True
