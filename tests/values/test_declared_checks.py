@@ -3,6 +3,7 @@
 import dataclasses
 import datetime as dt
 import json
+from collections import deque
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypedDict
@@ -267,3 +268,53 @@ async def test_model_is_accepted_and_corrects_a_result() -> None:
         assert (await coordinator.resume("r")).output.cents == 300
         with pytest.raises(AgentRaftError, match="class"):
             await coordinator.correct("r", Cat(kind="cat"))
+
+
+def model_of(field: Any) -> Any:
+    return pydantic.create_model("Outer", it=field)
+
+
+# The places in which pydantic parses a time: the type around it, and the data around its text.
+PLACES: dict[str, tuple[Any, Any]] = {
+    "field": (model_of, lambda text: {"it": text}),
+    "alias": (
+        lambda time: model_of((time, Field(validation_alias="When"))),
+        lambda text: {"When": text},
+    ),
+    "alias choice": (
+        lambda time: model_of((time, Field(validation_alias=pydantic.AliasChoices("a", "b")))),
+        lambda text: {"b": text},
+    ),
+    "root": (lambda time: pydantic.RootModel[time], lambda text: text),
+    "dataclass": (
+        lambda time: model_of(FAMILIES["dataclass"]({"at": time})),
+        lambda text: {"it": {"at": text}},
+    ),
+    "named tuple": (
+        lambda time: model_of(NamedTuple("Row", [("at", time)])),
+        lambda text: {"it": {"at": text}},
+    ),
+    "deque": (lambda time: model_of(deque[time]), lambda text: {"it": [text]}),
+    "set": (lambda time: model_of(set[time]), lambda text: {"it": [text]}),
+    "key": (lambda time: model_of(dict[time, int]), lambda text: {"it": {text: 1}}),
+    "by number": (lambda time: model_of(dict[int, time]), lambda text: {"it": {"1": text}}),
+}
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_number_in_text_is_not_read_as_a_unix_time(place: str) -> None:
+    type_around, data_around = PLACES[place]
+    declared = type_around(dt.datetime)
+    for text in ("2026", "20260203", "03.02", "2.5e1"):
+        with pytest.raises(OutputMismatch, match="expected a datetime in RFC 3339 format"):
+            shipped(declared, data_around(text))
+    for text in (NOON, "1970-01-01T00:33:46Z", "1770000000.000200"):
+        assert shipped(declared, data_around(text)) == declared.model_validate(data_around(text))
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("text", ["20260201", "01022026", "02.2026", "payday"])
+def test_parser_may_read_a_date_without_separators(place: str, text: str) -> None:
+    type_around, data_around = PLACES[place]
+    declared = type_around(Annotated[dt.date, BeforeValidator(lambda _: dt.date(2026, 2, 1))])
+    assert "date(2026, 2, 1)" in repr(shipped(declared, data_around(text)))
