@@ -7,6 +7,10 @@ An annotation with checks that this module does not know is passed to pydantic.
 
 Each annotation and class is compiled once into a function. The path to an item is formatted only if
 the item is invalid.
+
+pydantic cannot replace this module. It trusts an instance or constructs it again, and cannot read
+Structs or attrs classes. Even in strict mode, it drops a set's duplicates, reads "10:00" as a
+duration of ten hours, and accepts 0.0700000001 as a multiple of 0.01.
 """
 
 from __future__ import annotations
