@@ -37,9 +37,7 @@ async def read_attempts(
 
     If `attempt` is None, the number of the latest attempt is returned.
     """
-    state = RunState(run_id)
-    async for state, _ in logs.replay(run_id, attempts.note):  # noqa: B007 - the last state is used below
-        pass
+    state = await logs.fold(run_id, before=attempts.note)
     current = state.history(attempts.step).attempt
     attempts.capture(state)
     if attempt is None:

@@ -311,9 +311,7 @@ class _TreeBuilder:
 async def read_tree(logs: RunLogs, run_id: str) -> RunTree:
     """Return the tree of a run. See `Client.tree`."""
     builder = _TreeBuilder()
-    state = RunState(run_id)
-    async for state, _ in logs.replay(run_id, builder.note):  # noqa: B007 - the last state is used below
-        pass
+    state = await logs.fold(run_id, before=builder.note)
     tree = builder.build(state)
     # A parent that was cancelled has no record of how its children have ended.
     unknown = [run_id for step in tree.steps for run_id in _unknown_children(step)]

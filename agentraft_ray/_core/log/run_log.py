@@ -473,14 +473,18 @@ class RunLogs:
             )
 
     async def fold(
-        self, run_id: str, note: Callable[[RunState, Record], None] | None = None
+        self,
+        run_id: str,
+        note: Callable[[RunState, Record], None] | None = None,
+        *,
+        before: Callable[[RunState, Record], None] | None = None,
     ) -> RunState:
         """Rebuild the state of a run from its log. See `replay` for the errors.
 
-        `note` is called with each record and the state after it.
+        `note` is called with each record and the state after it, `before` with the state before it.
         """
         state = RunState(run_id)
-        async for state, record in self.replay(run_id):
+        async for state, record in self.replay(run_id, before):
             if note is not None:
                 note(state, record)
         return state

@@ -206,8 +206,7 @@ async def _read_run(client: Client, run_id: str, entry: Entry) -> StoredRow:
     async for state, record in client.logs.replay(run_id):
         match record:
             case StepCommitted(certificate=verdict):
-                chosen = state.decisions.choice(verdict.step, record.output.digest)
-                if chosen is not None and chosen.edited_by is not None:
+                if state.decisions.is_entered(verdict.step, record.output.digest):
                     if len(row.outputs) == state.plan.size:
                         break  # A correction of the finished row would hide the pipeline's errors.
                     row.models.pop(verdict.step, None)

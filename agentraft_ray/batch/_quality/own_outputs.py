@@ -121,10 +121,7 @@ async def _without_output(client: Client, state: RunState, *, is_decided: bool) 
 
 async def _read(client: Client, run_id: str) -> tuple[_Reader, RunState]:
     reader = _Reader()
-    state = RunState(run_id)
-    async for after, _ in client.logs.replay(run_id, reader.take):
-        state = after
-    return reader, state
+    return reader, await client.logs.fold(run_id, before=reader.take)
 
 
 @dataclass
@@ -338,8 +335,7 @@ class _Reader:
 
     def _take_verdict(self, state: RunState, verdict: Certificate, output: Payload) -> None:
         step = verdict.step
-        chosen = state.decisions.choice(step, output.digest)
-        if chosen is not None and chosen.edited_by is not None and not self.has_copies:
+        if state.decisions.is_entered(step, output.digest) and not self.has_copies:
             self.has_kept_edit |= self.first_change is None
             return
         self.outputs[step] = output

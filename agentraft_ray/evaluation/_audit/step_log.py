@@ -28,7 +28,8 @@ from agentraft_ray._core.protocol.state.trace import Trace, reused_entries, sele
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.client._cases import logged_request
 from agentraft_ray.client._client import Client
-from agentraft_ray.errors import InvalidConfig, LogCorrupted, RunNotFound
+from agentraft_ray.client._outputs import payload_data
+from agentraft_ray.errors import InvalidConfig, RunNotFound
 from agentraft_ray.pipeline._prompt import may_abstain
 from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import TracedCall
@@ -132,9 +133,7 @@ async def read_step(client: Client, run_id: str, name: str, *, first_pass: bool 
         return log
     log.earlier = {}
     for at, payload in sorted(reader.earlier.items()):
-        if (data := payload.data or await logs.blob(run_id, payload.digest)) is None:
-            raise LogCorrupted(f"run {run_id} lacks the output of a step.", run_id=run_id, index=-1)
-        log.earlier[state.plan.name(at)] = data
+        log.earlier[state.plan.name(at)] = await payload_data(logs, run_id, payload, -1)
     if state.is_committed(step):
         log.committed = (await client.outputs_of(state, None).fetch([step]))[step]
     for output, reply in reader.replies:

@@ -46,11 +46,11 @@ class DelayedLogs(RunLogs):
         super().__init__(store, NoCipher())
         self._meanwhile: Callable[[], Awaitable[None]] | None = meanwhile
 
-    async def fold(self, run_id: str, note: Any = None) -> RunState:
+    async def fold(self, run_id: str, note: Any = None, **options: Any) -> RunState:
         meanwhile, self._meanwhile = self._meanwhile, None
         if meanwhile is not None:
             await meanwhile()
-        return await super().fold(run_id, note)
+        return await super().fold(run_id, note, **options)
 
 
 async def test_run_claimed_during_restore_stays_with_new_owner(

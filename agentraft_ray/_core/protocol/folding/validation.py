@@ -115,12 +115,12 @@ def check_approval(state: RunState, certificate: Certificate, spec: StepSpec) ->
         reject_record(
             state, f"step {state.plan.name(step)!r} is committed without a passing verdict"
         )
-    chosen = state.decisions.choice(step, certificate.output)
     if (state.needs_approval(certificate) and not approved) or (
         spec.approve_before
         and not state.step_progress(step).is_recalled
         and (step, certificate.lineage) not in state.approved_to_run
-        and (chosen is None or chosen.edited_by is None)  # A human's value needs no start.
+        # A human's value needs no start.
+        and not state.decisions.is_entered(step, certificate.output)
     ):
         reject_record(
             state, f"step {state.plan.name(step)!r} is committed without the required approval"

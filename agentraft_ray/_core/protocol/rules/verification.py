@@ -608,8 +608,7 @@ def _origin(run: Run, step: int, output: bytes) -> tuple[str, float | None]:
     check = state.check_of(step, output)
     if check and check.certificate:
         return check.certificate.model, check.certificate.probability
-    chosen = state.decisions.choice(step, output)
-    if chosen is not None and chosen.edited_by is not None:
+    if state.decisions.is_entered(step, output):
         return "", None
     if not state.plan.step(step).voters:
         return run.host_plan.step(step).model, None

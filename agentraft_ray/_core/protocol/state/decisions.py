@@ -129,6 +129,11 @@ class Decisions(msgspec.Struct, gc=False):
         chosen = self.chosen.get(step)
         return chosen if chosen is not None and chosen.output.digest == output else None
 
+    def is_entered(self, step: int, output: bytes) -> bool:
+        """Return whether a human has entered this value as the step's output."""
+        chosen = self.choice(step, output)
+        return chosen is not None and chosen.edited_by is not None
+
     def restart(self, step: int) -> None:
         """Handle a step that runs again without a reviewer's request."""
         self.chosen.pop(step, None)
