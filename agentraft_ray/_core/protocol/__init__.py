@@ -12,7 +12,7 @@ Each part imports only the parts before it:
 - `transitions`: the table that maps an event and an attempt's phase to a rule.
 - `machine`: `RunMachine`, the interface for hosts.
 
-`docs/concepts/architecture.md` follows one step through the rules.
+`ARCHITECTURE.md` follows one step through the rules.
 """
 
 from agentraft_ray._core.protocol.data.messages import Ready

@@ -24,7 +24,7 @@ from tests.project.architecture.syntax_trees import tree_of
 ROOT = Path(__file__).resolve().parents[3]
 PACKAGE = ROOT / "agentraft_ray"
 
-# The map of docs/concepts/architecture.md. Each layer imports only the layers before it.
+# The map of ARCHITECTURE.md. Each layer imports only the layers before it.
 LAYERS = (
     "taxonomy",
     "errors",
@@ -411,7 +411,7 @@ def test_generator_loads_no_verifier() -> None:
 
 
 def test_architecture_page_lists_layers_in_order() -> None:
-    page = (ROOT / "docs/concepts/architecture.md").read_text()
+    page = (ROOT / "ARCHITECTURE.md").read_text()
     table = page.split("## The map")[1].split("\n## ")[0]
     cells = " ".join(line.split("|")[1] for line in table.splitlines() if line.startswith("| `"))
     names = [name.strip("/").replace("/", ".") for name in re.findall(r"`([^`]+)`", cells)]
