@@ -2,6 +2,8 @@
 
 The history consists of periods with equally many rows. When there are too many, each two become
 one. Periods of equal duration would lose all detail when a batch continues on the next day.
+
+There are at most 64 periods. A row that runs again counts again.
 """
 
 from __future__ import annotations

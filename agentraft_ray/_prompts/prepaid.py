@@ -1,4 +1,8 @@
-"""The use of a reply that a batch has bought in a provider's job."""
+"""The use of a reply that a batch has bought in a provider's job.
+
+A reply is stored with its row until the row ends. A reply that is cut off or refused is booked, and
+requested again live.
+"""
 
 from __future__ import annotations
 

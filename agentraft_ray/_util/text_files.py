@@ -1,4 +1,7 @@
-"""Decodes the text files that users supply: as UTF-8, unless a byte order mark says otherwise."""
+"""Decodes the text files that users supply: as UTF-8, unless a byte order mark says otherwise.
+
+This applies to tables, prompts, schemas, settings and tokens.
+"""
 
 from __future__ import annotations
 

@@ -128,6 +128,10 @@ def list_jobs(head: Head) -> tuple[ProviderJob, ...]:
 class BatchRow:
     """The result of one input row.
 
+    If voters differ, the culprit in `cause` is the check that has rejected one of their answers, or
+    "different answers" if each answer passes the checks. The culprit "declared type" means that the
+    last reply did not fit the output type, for example with an unknown class.
+
     Attributes:
         id: The id as text, or None if it is missing. A row without an id column has a digest.
         position: The row's index in the order in which the batch first read its input.
@@ -205,6 +209,10 @@ class BatchRow:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BatchStatus:
     """The progress of a batch.
+
+    `bottleneck` reports a step without a node after 20 seconds. It reports a silent model server
+    after 6 seconds or three times its slowest recent reply, and after 30 seconds before the first
+    reply. A blocking SDK client is reported only after its timeout.
 
     Attributes:
         name: The name of the batch.

@@ -1,4 +1,8 @@
-"""The access to a batch's jobs at their providers, also from a process without the pipeline."""
+"""The access to a batch's jobs at their providers, also from a process without the pipeline.
+
+A command without the pipeline, such as `agentraft batch cancel`, takes the provider's key from the
+environment.
+"""
 
 from __future__ import annotations
 

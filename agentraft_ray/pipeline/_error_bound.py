@@ -36,6 +36,10 @@ class ErrorBound:
 
     Apply it with `Vote(calibration=)`, or with `Step(calibration=)` if the step has no voters.
 
+    Without `Step(version=)`, a bound ends after an edit of any function, agent, key, verifier or
+    validator of yours that the step runs. The audit warns if such a step has no version, and
+    requires a version in a notebook.
+
     Attributes:
         step: The name of the step when it was measured.
         max_error_rate: The bound on the wrong share of the results that ship without a review.

@@ -6,6 +6,11 @@ code, a dot and a digest of that code and of its immutable arguments follow.
 A name would not tell two lambdas apart. An attribute that the check assigns is state, and is
 omitted. So are global variables, which programs change as they run. Source counts only if it
 compiles to the running code, because a file may be edited after its import.
+
+Without a source file, a check is known by its bytecode, which changes with the version of Python.
+
+After an edit of a helper that only a check uses, a batch can check its rows without running their
+steps: the user also edits the check, and keeps the rows.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Nothing here infers what code does. A step's *own* code is its function, with the tools and values
 that the function was created with. Its *other* code is the rest of the application's modules that
 it imports, and may or may not affect its output.
+
+In a notebook, the other code consists of all functions and classes, the immutable constants that
+they name, and the imported modules.
 """
 
 import inspect

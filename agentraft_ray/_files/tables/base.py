@@ -1,4 +1,11 @@
-"""The types and the rules for columns that all formats of tables share."""
+"""The types and the rules for columns that all formats of tables share.
+
+A row that has only numbers after a word such as `Total` fails if it is the last row, or stands
+above a footer.
+
+A column that the user names, such as `id_column="id"` or a prompt's `{id}`, also matches `ID`, and
+steps receive it as `id`. Two such matches are an error. A row whose cells are all blank is skipped.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,20 @@
-"""Reads and writes CSV and TSV, with an escape that keeps spreadsheets from evaluating text."""
+"""Reads and writes CSV and TSV, with an escape that keeps spreadsheets from evaluating text.
+
+In a table with one column, commas in the cells are text. If the lines could also be a title above a
+wider table, as with `Meier, Hans` in each, the cells must be quoted. Beside a semicolon or tab, a
+comma before a space is part of a name. Spaces around a name and after a separator do not count,
+unless the cell is quoted.
+
+Quotes enclose a field. In TSV, a line in which they cannot, such as `"Great", she said`, has them
+as text, and a quoted field with both tabs and line ends fails its row. The apostrophe of an
+export's escape is removed, so `'=1+1` is read as `=1+1`.
+
+Text that a spreadsheet would evaluate is written with a leading apostrophe. So is such text after a
+semicolon, tab or line end within a cell, because a spreadsheet that expects another separator
+starts a new cell there. For the same reason, a negative number is escaped in the first column. A
+later line that starts with `-` or `+`, as in a list, is escaped only if the rest of that line in
+the file has `(`, `|` or `!`.
+"""
 
 from __future__ import annotations
 

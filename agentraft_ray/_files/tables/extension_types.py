@@ -1,6 +1,11 @@
 """The rejection of Arrow's extension types whose stored values do not have their meaning.
 
 pyarrow converts most extension types to their storage, so a month of pandas would become 672.
+
+A column of such a type is rejected, also inside a list or struct, and among a data frame's
+`ArrowDtype` columns and index. Examples are the periods and intervals of pandas, and tensors with
+several dimensions. UUIDs, JSON, `bool8`, vectors and types that store text are read. Hugging Face's
+`ClassLabel` is read as its number.
 """
 
 from __future__ import annotations

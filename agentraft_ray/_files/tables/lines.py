@@ -1,4 +1,9 @@
-"""Reads the lines of a plain or compressed text file."""
+"""Reads the lines of a plain or compressed text file.
+
+In JSONL, a line above `MAX_LINE_CHARS` fails its row. In CSV and TSV, it stops the batch with an
+error, because the start of the next row is unknown. So does an item of a JSON array that is too
+long or has invalid syntax.
+"""
 
 from __future__ import annotations
 

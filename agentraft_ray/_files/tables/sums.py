@@ -1,4 +1,8 @@
-"""Recognizes a row of totals by its formula, which is the same in every language."""
+"""Recognizes a row of totals by its formula, which is the same in every language.
+
+In an .xlsx or .ods file, any row whose formula only sums or averages its own column fails, whatever
+its label. The total row that a table of an .xlsx file declares is skipped.
+"""
 
 import re
 

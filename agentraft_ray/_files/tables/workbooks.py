@@ -1,4 +1,14 @@
-"""Reads the table of a workbook."""
+"""Reads the table of a workbook.
+
+The first visible worksheet that is not empty is read. Another visible sheet with several rows is an
+error, unless it has the items of an export's list, and so is a second declared table on the sheet.
+A row fails if a cell is merged with the row above.
+
+In an .xlsx file, a formula that no spreadsheet has calculated is an error. A date before 1900 fails
+its row, unless the workbook counts its days from 1904. So does a time of day in a cell with a
+date's format. In an .xls file, such a date looks like a time of day, so a time fails its row if its
+column also has dates, or has only midnights.
+"""
 
 import datetime as dt
 import functools

@@ -1,4 +1,8 @@
-"""The visits of a graph that a diagnosis runs again, with another update for one of them."""
+"""The visits of a graph that a diagnosis runs again, with another update for one of them.
+
+To follow an update, the graph runs again without checks, and its earlier checked nodes return their
+stored updates.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, override

@@ -3,6 +3,10 @@
 A batch stores these types, so that a process without the pipeline exports the same columns. An
 annotation gives no scale for decimals, so tables have a minimum. Blocks have a fixed scale, because
 no block knows the values of the others.
+
+In Arrow and Parquet, times with a zone are converted to UTC, and times without one get none. A
+column with both is text, and so is every column of times in `map_dataset`. A `Decimal` has at least
+nine places.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 The strong model counts as right here, unless known answers refute a vote. That ranks the votes
 well, but overestimates their gain, so these scores are never shown as a success rate.
+
+Known answers refute a vote if it would break more rows than it repairs. The test counts the right
+results among the rows in which the vote would replace an output. If both models are equally good,
+these rows end right half as often as the others, or more often if some changes are harmless. A vote
+is dropped if they exceed that share with 95 % confidence. Labels do not affect the choice.
 """
 
 import math

@@ -1,4 +1,19 @@
-"""Grades the experiment that confirms a plan on the rows that have not chosen it."""
+"""Grades the experiment that confirms a plan on the rows that have not chosen it.
+
+Labels of the rows that differ give the gain, but no success rate. Each repaired or broken row
+counts for the first measured step whose output differs. One draw of labels thus shows which lines
+help and which harm. These counts stop at the first measured node of a graph.
+
+An effect that the plan changes returns an empty value, in place of a result such as the receipt of
+a corrected payment. Probes therefore run three rows of each effect without its stored result. If
+that changes no row's result, the confirmation counts as usual. Otherwise, these rules apply to its
+rows with a changed effect:
+
+- A row that matches its known answer is right.
+- A row with another output is unjudged until a human labels it by the arguments of its effects.
+  That output never becomes a right answer.
+- A row that fails is left out of both sides. It widens the intervals, and prevents a success rate.
+"""
 
 from collections import Counter
 from collections.abc import Sequence

@@ -59,6 +59,18 @@ class StepDiagnosis:
 class Diagnosis:
     """The steps of a batch that err, and the cheapest votes that protect them. Print it.
 
+    These steps and nodes are listed as unmeasured:
+
+    - a step without recorded model calls, with several models, or with a function that ignores
+      `ctx.voter`;
+    - a step whose model is the second or the strong one;
+    - a step with effects, child runs, a vote, `candidates=` or a worker of its own;
+    - a graph with `checks=`, apart from its checked nodes, and a node that acts or edits files;
+    - a step on which an error bound depends;
+    - free text, unless a prompt returns it and you pass a `judge`;
+    - a step whose first probe fails, or for which over a quarter of the strong model's replies are
+      unusable.
+
     Attributes:
         forecast: The sentences that forecast the cost.
         steps: The measured steps, first those whose overruled outputs most often change the result.

@@ -1,4 +1,11 @@
-"""Probes each step with the second model, and lets the strong model arbitrate."""
+"""Probes each step with the second model, and lets the strong model arbitrate.
+
+A dispute does not count if it is the only one that the strong model decides for the stored output.
+
+Outputs are compared as in a vote, without the step's checks. A text of five words or 60 characters
+counts as free text. A field that holds free text in most rows is not compared, and the pasted vote
+ignores it too.
+"""
 
 import math
 from collections import Counter

@@ -1,4 +1,7 @@
-"""Measures the prompts that return free text, by a judge's verdicts on their stored outputs."""
+"""Measures the prompts that return free text, by a judge's verdicts on their stored outputs.
+
+The judge's rejections are not followed, and its cost is not forecast.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace

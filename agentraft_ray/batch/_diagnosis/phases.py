@@ -1,4 +1,9 @@
-"""One call of `Batch.diagnose`, from its forecast to its confirmation."""
+"""One call of `Batch.diagnose`, from its forecast to its confirmation.
+
+Erasing rows or finishing further ones can change the draw, but the rows of a confirmation stay out
+of it. Only another plan needs a new confirmation. The total cost and the budget then omit the
+earlier one.
+"""
 
 import contextlib
 import sys

@@ -1,4 +1,9 @@
-"""Runs probes as the rows of an experiment, which stores each reply and never starts an effect."""
+"""Runs probes as the rows of an experiment, which stores each reply and never starts an effect.
+
+`Batch.experiments` lists only the confirmation, and not the probes. A call with the same version,
+models and allowed tools reuses the probes, except for failures that have cost nothing. A kill loses
+only the requests in flight. As in any batch, these requests can also exceed the budget.
+"""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,4 +1,9 @@
-"""The rows that a diagnosis probes, with the stored output, cost and models of each step."""
+"""The rows that a diagnosis probes, with the stored output, cost and models of each step.
+
+Half of the ended rows are drawn, up to 120. With `sample=0`, all of them may be drawn. An output
+that a human has entered is not probed. A row that was corrected after its end is probed as it was
+before.
+"""
 
 import contextlib
 import dataclasses

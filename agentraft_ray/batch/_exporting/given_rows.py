@@ -1,4 +1,8 @@
-"""The results for rows that the caller holds. A row never gets the result of other content."""
+"""The results for rows that the caller holds. A row never gets the result of other content.
+
+If the input is a data frame or an Arrow table, `to_pandas` and `to_arrow` show the new input of an
+edited row, and show a held row as `failed`.
+"""
 
 from __future__ import annotations
 

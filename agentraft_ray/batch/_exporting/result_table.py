@@ -5,6 +5,9 @@ Everything here blocks.
 Inputs are read from the logs, so another process needs no input file, and inputs are not stored
 twice. A result column whose name is taken gets a prefix, because `status` and `total` are common
 input columns.
+
+An input column whose values have no common type becomes text, with a warning. The earlier input of
+a held row counts too.
 """
 
 from __future__ import annotations

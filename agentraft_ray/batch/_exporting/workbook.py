@@ -1,6 +1,10 @@
 """Writes a table of results as an Excel workbook, with one further sheet for each list.
 
 Everything here blocks, and the module needs the extra ``excel``.
+
+If the JSON of a list exceeds a cell, the cell shows the number of items, and a hidden sheet keeps
+the JSON for reading the workbook back. Integers of more than 15 digits, and dates before March
+1900, become text.
 """
 
 from __future__ import annotations

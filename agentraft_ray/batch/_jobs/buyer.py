@@ -1,4 +1,9 @@
-"""The purchase of the first replies of one sample of one step."""
+"""The purchase of the first replies of one sample of one step.
+
+If the batch's process has not called the model itself, as on a cluster, it sends one row's request
+live to learn which output format the server accepts. If the process is killed meanwhile, that one
+request is not booked, and is sent again.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The choice between the prompt cache and a job, from what live requests have cost."""
+"""The choice between the prompt cache and a job, from what live requests have cost.
+
+Requests with a repeated start of a file or 2,000 characters stay live while the prompt cache makes
+them cheaper than a job. To compare the costs, a command runs up to 48 rows live for each step,
+model and length of the start. Once the rows go into jobs, it does not try again.
+"""
 
 from __future__ import annotations
 

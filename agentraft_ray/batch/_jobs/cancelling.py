@@ -1,4 +1,11 @@
-"""The cancellation of the jobs that no row awaits any longer."""
+"""The cancellation of the jobs that no row awaits any longer.
+
+A job is cancelled once all its rows were cancelled, changed or deleted. If it takes over 20 seconds
+to end, the next `cancel` or `run` of the batch books it.
+
+After a change of the prompt or the model, the next run or retry cancels the job, and books its
+finished requests. The reply of a cancelled row is booked and dropped, and a retry buys another.
+"""
 
 from __future__ import annotations
 

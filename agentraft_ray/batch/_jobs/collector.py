@@ -1,4 +1,8 @@
-"""Follows a batch's jobs at their providers, until their copies are deleted."""
+"""Follows a batch's jobs at their providers, until their copies are deleted.
+
+If the process is killed while it submits a job, the next run finds the job. On Anthropic, it must
+first wait for recent jobs of the same size to end.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The handling of a provider's errors while a batch submits and collects jobs."""
+"""The handling of a provider's errors while a batch submits and collects jobs.
+
+If the provider's queue is full, the batch waits for its earlier jobs. Without any, it tries smaller
+jobs on OpenAI, and then waits as for an unavailable provider. A job whose size the provider rejects
+is halved.
+"""
 
 from __future__ import annotations
 

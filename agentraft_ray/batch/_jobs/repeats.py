@@ -1,4 +1,9 @@
-"""The first requests that a row is certain to make again, after a retry or a changed input."""
+"""The first requests that a row is certain to make again, after a retry or a changed input.
+
+A corrected row uses jobs. So does a succeeded row in `retry(stale=True)` or `fork`, unless its vote
+may keep samples. Failed rows that are retried, and rows with effects or decisions, run live. A
+retry also waits for the open jobs of other rows.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""One round of purchases, which takes as many rows as the budget covers."""
+"""One round of purchases, which takes as many rows as the budget covers.
+
+With a budget, a job reserves each prompt and its output limit, which is twice the output of the
+longest recent row. A tight budget can therefore take several jobs in a row. After the first job, a
+remainder of fewer than 100 requests runs live.
+"""
 
 from __future__ import annotations
 

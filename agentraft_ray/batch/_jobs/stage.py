@@ -1,6 +1,9 @@
 """The stage between a driver's input and its slots, in which rows wait for their first replies.
 
 A row has no run while it waits, and is only on disk. Afterwards it starts as usual.
+
+New and changed rows go into a further job, for which the other rows do not wait. A second process
+waits until the first has collected its jobs.
 """
 
 from __future__ import annotations

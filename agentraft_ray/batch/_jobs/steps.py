@@ -1,4 +1,11 @@
-"""The requests that every row is certain to make, and that a provider accepts in a job."""
+"""The requests that every row is certain to make, and that a provider accepts in a job.
+
+Bedrock, Gemini, self-hosted models, prompt functions, agents and child runs stay live. So does a
+step with a first stage, a service tier or `extra_headers`, and any model on Azure. If no step is
+left for jobs, the plan rejects the setting. `rate_limits=` does not apply to jobs. A compatible
+server must have the provider's API for jobs at the same `base_url`. In a vote, a job takes the
+samples that the first stage draws at once.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The recognition of rows with effects that have returned under another id."""
+"""The recognition of rows with effects that have returned under another id.
+
+With an id column, a plan stops if more than ten rows with effects are gone and more than ten rows
+are new. It also stops for one new row that has a reformatted id, such as `7` for `07`, or equal
+other columns.
+"""
 
 from __future__ import annotations
 

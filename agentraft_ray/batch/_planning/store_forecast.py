@@ -1,6 +1,15 @@
 """The forecast of the memory that the remaining rows of a batch need in the store.
 
 The sizes were measured as the growth of Valkey's `used_memory`, with one prompt for each row.
+
+The forecast has these limits:
+
+- The estimate measures up to 16 finished rows, without their child runs. Without finished rows, it
+  assumes short outputs and two copies of each input.
+- A first `run` has no estimate for an iterator, a stream, a Ray Dataset, or compressed or remote
+  text files. `plan()` and `--dry-run` always have one.
+- There is no warning if the server denies `INFO`. The limit of a container is known only through
+  `maxmemory`.
 """
 
 from __future__ import annotations

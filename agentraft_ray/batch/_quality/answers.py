@@ -1,4 +1,8 @@
-"""The comparison of an output with a known answer."""
+"""The comparison of an output with a known answer.
+
+Free text that is unlike a human's text differs, but is not wrong. It needs a label of its own. Text
+is free if it has five words or 60 characters, is no declared class, and the step has no key.
+"""
 
 from __future__ import annotations
 

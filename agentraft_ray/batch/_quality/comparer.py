@@ -4,6 +4,13 @@ The test counts the rows that ship a right output, so a version gains nothing by
 rows. More wrong outputs also count as a loss, because removing a verifier ships more right outputs
 too. Unfinished rows prevent a verdict, because they may be the hard ones. So do missing labels,
 because reading a verdict after every few labels multiplies its false alarms.
+
+The test and the intervals use the first of these that exists, and are scaled by the share of rows
+that differ:
+
+1. all rows that differ, if a table answers each of them;
+2. the draw of rows that differ, which belongs to the two present versions;
+3. the sample of either batch's audit.
 """
 
 from __future__ import annotations

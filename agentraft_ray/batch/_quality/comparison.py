@@ -149,6 +149,27 @@ class BatchComparison:
     It uses the outputs from before any human's decision. The statistics use only a random draw of
     rows, up to its first row that needs a label.
 
+    Some rows may be gains or losses, so the intervals widen on both sides by their share, and by
+    the sampling error of that share. A verdict needs an interval that still excludes zero. These
+    `unknown` rows are:
+
+    - rows that were run again selectively, on either side;
+    - rows that a reviewer has changed in a child run, or at a step that the other version lacks or
+      has given another type;
+    - rows in which a human has answered a step's question, or has refused a call or the start of a
+      step;
+    - rows that differ although a guard has asked about a call on both sides, if a human has
+      answered;
+    - rows that fail on one side, and go to review on the other;
+    - rows in which an interrupted step has requested other effects, or a human has approved a call
+      after refusing it;
+    - rows with an equal output that a reviewer has reworded, if the result without that edit is
+      missing or wrong;
+    - skipped rows that only one side has cancelled, has lost, or has stopped before its last step;
+    - rows whose input has changed, and the runs that had not finished when a batch was collected;
+    - with an audit's sample, differing rows that first ran after it was drawn. The audit of a
+      random `run(sample=)` does hold for the rest of the same input.
+
     Attributes:
         old: The batch that is the baseline.
         new: The other batch, or the experiment.
@@ -247,6 +268,8 @@ class BatchComparison:
 
         A loss is a lower share of right outputs, or a higher share of wrong outputs. The result is
         False while rows have not ended or drawn rows need a label, and if an effect was edited.
+
+        If few rows differ, this needs no draw of labels.
 
         Raises:
             InvalidConfig: `points` is not from 0 to 100.

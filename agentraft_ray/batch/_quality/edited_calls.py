@@ -1,6 +1,9 @@
 """Finds the tools, rules and effects that were edited since a row ran.
 
 An experiment may reuse a recorded result only if the code that produced it is unchanged.
+
+After an edit of a helper function, or of nothing but constants, every rule, tool and effect counts
+as edited.
 """
 
 from __future__ import annotations

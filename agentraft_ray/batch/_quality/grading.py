@@ -1,6 +1,8 @@
 """Grades the first reply, the own output and the result of a row against its right answer.
 
 The grades are stored with the row, so that a report needs neither the pipeline nor the logs.
+
+An output that contradicts a human's value waits for review, but is graded as if it had shipped.
 """
 
 from __future__ import annotations

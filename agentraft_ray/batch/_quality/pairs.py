@@ -1,4 +1,20 @@
-"""Matches the rows of two batches, and grades the outputs that differ."""
+"""Matches the rows of two batches, and grades the outputs that differ.
+
+A row that was marked wrong without a value needs a label if its output differs.
+
+A row is compared at the first earlier step whose output a reviewer has changed:
+
+- An entered value is the right answer of that step. Without one, outputs that differ need a label.
+  That label changes no result.
+- A side is right only if its result is right too. Results that differ, in their outputs or effects,
+  need their own label, so the row can be shown twice. Until then, it is a possible loss.
+- A result that equals the reviewed row's result counts as right, unless it contradicts the row's
+  right answer.
+- If both sides have the same output there, and the reviewer has corrected or rejected it, the row
+  is a tie.
+- The row is unknown if the new side has no result yet, or if a reviewer has changed another of its
+  earlier steps.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,11 @@
 """Reads the calls of a row's run, whose results an experiment reuses.
 
 A live lookup would see the batch's own effects, so identical code would differ in every row.
+
+In a row with effects, or a collected row, the nth equal call of a tool receives the nth recorded
+result or error. Calls are counted in each step and child run. A further call runs live, and so does
+any call beyond 256 KiB of results. A call always runs if it contains a model call, an effect, a
+child run or a question, or if its tool is `stateful`. `ctx.now()` returns the recorded time.
 """
 
 from __future__ import annotations

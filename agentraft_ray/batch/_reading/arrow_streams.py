@@ -2,6 +2,9 @@
 
 pandas has its own reader, because Arrow would change its object columns, and with them the digests
 of stored rows.
+
+A reader can be read only once, so after a complete run, further runs and exports use the stored
+rows. A DuckDB relation or a lazy Polars frame runs its query for each plan and run.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Reads the input of a batch as a stream of rows, and gives each row an identity and a task.
 
 pandas, Arrow and Ray are recognized without importing them. Everything here blocks.
+
+Without an id, a row that equals an earlier row fails, unless all steps are `llm` templates. It then
+runs as a row of its own, whose id ends in `-2`, `-3` and so on.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""Lists the input files of a batch. Local files need no pyarrow. Everything here blocks."""
+"""Lists the input files of a batch. Local files need no pyarrow. Everything here blocks.
+
+Hidden files, and metadata such as `_SUCCESS`, are skipped. A table whose name starts with `_` is an
+error among other tables, because readers disagree about it. A symbolic link that leaves the input
+folder is an error.
+
+A `.json` file with one object on each of several lines, as Spark and Ray write it, is a table. In a
+compressed file, one such line is enough. For a folder, the first 32 files decide, and a warning
+reports a doubtful choice.
+"""
 
 from __future__ import annotations
 

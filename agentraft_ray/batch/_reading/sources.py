@@ -1,6 +1,8 @@
 """Reads the records of files, tables and iterables exactly, or rejects them.
 
 pandas, Polars, Arrow and Ray are recognized without importing them. Everything here blocks.
+
+An iterable is read a few hundred rows ahead, in a thread.
 """
 
 from __future__ import annotations

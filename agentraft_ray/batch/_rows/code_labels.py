@@ -2,6 +2,9 @@
 
 An edit of a step's own code gives a new label, which makes its rows stale. After an edit of other
 code, the user decides whether the step keeps its label.
+
+Until that decision, `rows(stale=True)` lists the rows. The plan does not stop for a step that runs
+again anyway.
 """
 
 from typing import NamedTuple

@@ -1,4 +1,16 @@
-"""The decision whether a row that is retried keeps its outputs, and only runs new verifiers."""
+"""The decision whether a row that is retried keeps its outputs, and only runs new verifiers.
+
+Only a list of verifiers or an `AllOf` is compared member by member. These rules apply to a check:
+
+- An open row is checked before it continues, also without a retry. An unfinished step keeps its
+  calls, answers and child runs, such as the nodes of a graph, unless it has a vote. The approval of
+  a step's start must first be applied by a run of the batch.
+- If a reviewer accepts the output, its dependents are kept. After a correction, they run again.
+- A waiting output is checked too. If one of its verifiers has changed or is gone, it may leave the
+  inbox.
+- To reach a child's new verifier, the parent is replayed. A parent that has a vote runs again.
+- An evaluation of the batch skips the rows whose outputs have changed after a check.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Rows are compared by position, because those that do not pass often end later. A row without an
 outcome counts against a warning. So do retries, which would select the rows that are hard.
+
+Only each row's first outcome counts, and a row that needs a routine approval has passed. The
+warning ends when half of the rows that caused it have passed or were cancelled.
 """
 
 from __future__ import annotations

@@ -2,6 +2,15 @@
 
 A user who retries the wrong or failed rows selects them by their outcome. Neither the batch with
 their new outputs, nor the batch without these rows, shows how good a version is.
+
+The compared rows of a batch are grouped by their version, and by how often a user has had that
+version run on them. The largest group stands for the batch. A row of another group is unknown if a
+retry has separated it from other rows of its version. Rows that merely first ran under different
+versions all count.
+
+If an audit's rows have run again, the rest of its sample is no longer random. The intervals then
+widen by their share of the sample. A retry that 0.7 has stored under an unchanged version is not
+recognized.
 """
 
 from __future__ import annotations

@@ -3,6 +3,12 @@
 A row that has left is withdrawn instead of cancelled, so that one faulty dump does not cost the
 waiting outputs and approvals. No coordinator claims its run, because a step may act without
 declaring an effect.
+
+Only questions about effects can be answered in a withdrawn run, and its children are not resumed
+either. A step that is already running may end, but starts no effect. The run does not expire with
+the batch. It stays in the store until the row returns, is retried by id or is cancelled, or until
+the batch is deleted. Rows never leave through `partial_input` or blocks, but can return through
+them.
 """
 
 from __future__ import annotations

@@ -139,6 +139,9 @@ class Audit:
     ) -> None:
         """Draw a sample, or continue and extend the existing sample.
 
+        A drawn row counts as random, whoever has answered it. Other answers from reviews and
+        comparisons estimate no error rate.
+
         Args:
             coordinator: The pipeline to certify with `calibrate`. Its verifier runs in this process
                 on every sample of a vote, as does each voter whose sample is not stored. The audit
@@ -270,6 +273,11 @@ class Audit:
         in the inbox if it is waiting. The step's later outputs then wait for review. Estimates use
         the uncorrected result. In a collected batch, a label changes no result.
 
+        A value that fails the validators of the step's type is rejected, and no label is stored. An
+        audit without the pipeline runs no validators, so the batch's next run checks the value. An
+        invalid value is then no longer the row's right answer and corrects no result, and the row's
+        reason names the problem.
+
         Args:
             run_id: The `AuditItem.run_id` of the row.
             label: "right" if the item's output and effects are correct. After "wrong" or "unsure",
@@ -383,6 +391,11 @@ class Audit:
 
         If the answers favour the rows that differ in an experiment, they count as the labels of a
         comparison. They then train a verifier, but do not measure it.
+
+        An answer from a table never changes a row. For a record with one field, it may be that
+        field's value. A class may differ from the declared one in case and spacing. An answer that
+        no output could equal, such as an unknown class, stops reports and comparisons with an error
+        that quotes it.
 
         Args:
             answers: The correct outputs, by the id of their row. Blank answers are skipped.
@@ -554,6 +567,11 @@ class Audit:
 
         All tries on a batch share a risk of 10 %. One try covers every limit and any number of
         further labels. A new sample, or a change of a tested label, starts another try.
+
+        A row that stops at an earlier step has not shipped. Certification assumes independent rows,
+        and sees only the undeclared children that the sampled rows have started.
+
+        By default, a review is assumed to cost ten calls of the strongest model.
 
         Args:
             max_error_rate: The bound on the wrong share of the results that ship automatically.

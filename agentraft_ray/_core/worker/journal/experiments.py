@@ -1,6 +1,10 @@
 """Keeps the runs of a batch's experiment from acting on the world.
 
 Such a run is known by its id, so no process that starts or recovers it can perform an effect.
+
+Guards still check an imitated effect. A rule that has passed the same call in the batch passes
+again, because it may now see that call's own effect. So does a rule that has abstained, if a human
+has approved the same call.
 """
 
 from __future__ import annotations
