@@ -648,6 +648,9 @@ def score_of(verdict: VerificationResult) -> float:
     The score is 1 for an objective rejection (`is_fact`), a fault, and an abstention that has
     neither number.
 
+    A list of verifiers has the highest score of its members, and tiers have the score of the
+    deciding tier.
+
     Examples:
         >>> score_of(VerificationResult.ok(confidence=0.75))
         0.25

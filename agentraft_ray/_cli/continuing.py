@@ -2,6 +2,11 @@
 
 A review process lacks the set-up of the user's program, such as the address of its model server. It
 therefore only commits decided values, except in a `--prompt` job, which stores its servers.
+
+A `--prompt` job is not continued if its `--engine` names a program.
+
+The command applies decisions only if the batch is not paused, and if the pipeline and its verifier
+are unchanged variables of an importable module. It finds pipelines by name.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The wrappers through which the threads of a step inherit its context."""
+"""The wrappers through which the threads of a step inherit its context.
+
+A subinterpreter cannot load AgentRaft, so the functions of an `InterpreterPoolExecutor` must be
+defined in a module that does not import it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The check that keeps `multiprocessing` from repeating the work of a script."""
+"""The check that keeps `multiprocessing` from repeating the work of a script.
+
+A script with a process pool must start its runs under `if __name__ == "__main__":`, because
+`multiprocessing` imports the script again. Starting or awaiting a run during that import raises
+`InvalidConfig`. `wrap` may stay at the top level.
+"""
 
 import multiprocessing
 

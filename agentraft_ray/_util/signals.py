@@ -1,4 +1,8 @@
-"""Signal handling for blocking calls and long-running commands."""
+"""Signal handling for blocking calls and long-running commands.
+
+SIGTERM and SIGHUP cancel a blocking call only on the main thread, and not if the program handles or
+ignores the signal itself.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,21 @@ framework's hooks to an `AgentRun`.
 
 Without recorded tool calls, an undeclared write would run again after each approval. Hooks,
 guardrails and routers are step code and run again, because recording them would need private API.
+
+These rules apply to the effects of an agent:
+
+- An approval covers one execution. If the model repeats the call, the human is asked again, but the
+  tool does not run again.
+- In LangChain and Strands, a tool may return the status "error". That leaves an effect's outcome
+  unknown, unless the tool is in `atomic=` and none of its writes may have been accepted.
+- A sub-agent cannot be an effect, but its tools can.
+- After a rollback, a fork or `retry(fresh=True)`, the agent starts again, and is told which effects
+  have already happened. If an effect has updated a graph's state, that update is restored only if
+  the model repeats the call.
+
+The code that runs again in each replay includes `prompt=`, factories, tracing, handoff callbacks,
+`is_enabled` and `needs_approval` functions, output functions, validators, and the handlers of
+deferred calls and streams.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The tools of MCP servers, and the true causes of their failures, which frameworks hide."""
+"""The tools of MCP servers, and the true causes of their failures, which frameworks hide.
+
+A stdio server that exits at its start counts as unavailable. If a tool becomes an effect after an
+open run has called it as a read, a human is asked before it runs again.
+"""
 
 from __future__ import annotations
 

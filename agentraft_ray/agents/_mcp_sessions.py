@@ -2,6 +2,18 @@
 
 A server may remember a call, such as the selection of a database, for the rest of its session. A
 replay connects again and sends none of its recorded calls, so the new session lacks that state.
+
+Each execution of the step connects, unless the user holds a connection. Once that connection has
+ended, `openai_agents` and `pydantic_ai` open their own. With LangGraph and Strands, the user must
+open it again.
+
+After an interruption, the adapter repeats the agent's earlier reads in the new session. A human is
+asked in these cases:
+
+- A repeated read fails.
+- An effect is about to run, and a repeated read since the latest effect on that server has another
+  result.
+- A tool that is both an effect and in `stateful=` has run in the old session.
 """
 
 from __future__ import annotations

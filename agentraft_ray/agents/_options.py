@@ -1,4 +1,8 @@
-"""The declarations about an agent's tools and state, which all adapters accept."""
+"""The declarations about an agent's tools and state, which all adapters accept.
+
+Stateful tools may run concurrently. A stateful tool can call a function with `Guard.effect`, but
+only an MCP tool can be both stateful and an effect.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,12 @@
 
 Each unknown outcome is a question for a human. A step that asks does not fail, so without these
 pauses, one outage of a bank would turn a whole batch into questions.
+
+While an effect is paused, one run at a time tries it, and the others wait without a question or a
+retry. Each process counts for itself, and calls in flight still become questions.
+
+After three unknown outcomes in a row, an effect pauses for one second, and then for twice as long
+each time, up to ten minutes.
 """
 
 from __future__ import annotations

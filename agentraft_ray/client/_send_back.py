@@ -1,4 +1,11 @@
-"""The earlier steps to which a reviewer can send a run back, and the command that does so."""
+"""The earlier steps to which a reviewer can send a run back, and the command that does so.
+
+A reviewer can send a run back from an output, a start, an action or a question. A payment from
+which a run is sent back does not count as refused.
+
+An item of a child run also offers the earlier steps of its parents. If a parent and the child have
+steps of the same name, the child's step is meant.
+"""
 
 from __future__ import annotations
 

@@ -375,6 +375,9 @@ class Guard:
         checked and recorded does not run: it raises `NonRetryableError`, and ends the step even if
         that error is caught. Apply a framework's tool decorator on top of this one.
 
+        Where `ctx.once` would raise `CallFailed`, the wrapper raises the function's own exception.
+        To fall back during an outage instead of waiting, raise `EffectNotPerformed(...) from None`.
+
         Args:
             function: A sync or async function or method.
             name: The name that identifies the effect in logs and results. The default is the name
@@ -460,6 +463,9 @@ class Guard:
 
         A verifier receives the call's arguments as the output, the tool's name as the step's name,
         and the earlier calls.
+
+        A rule that raises `OutputRejected(hint, blame=)` can name only the steps of its own run,
+        and ends the attempt even if the step handles errors.
 
         Args:
             tool: A function that `effect` returned, a tool that holds such a function, or the name

@@ -1,6 +1,9 @@
 """The form in which a human checks a value beside its documents. See `static/form.js`.
 
 The form sends only changed fields, as text, so that JavaScript cannot round a number.
+
+An empty field of an output without a declared type takes text. If the entry could be a number, the
+monitor asks which is meant.
 """
 
 from __future__ import annotations

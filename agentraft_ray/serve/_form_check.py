@@ -1,4 +1,9 @@
-"""The validation of a form before it is saved, with messages for people who do not code."""
+"""The validation of a form before it is saved, with messages for people who do not code.
+
+Types and required fields are always checked. For a question, so are the limits of numbers and
+lengths. For an output, the validators of the step's type run if the server can load the pipeline,
+except in a child run.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Checks: plain functions as verifiers, whose parameters are bound by name."""
+"""Checks: plain functions as verifiers, whose parameters are bound by name.
+
+A parameter with the default None or "" is an optional input. Any other default is a constant, as in
+`def is_short(output, limit=500)`. An input or step with its name is ambiguous. A sync function runs
+in a thread.
+"""
 
 from __future__ import annotations
 

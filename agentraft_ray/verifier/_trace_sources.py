@@ -1,6 +1,11 @@
 """Selects the parts of a step's recorded calls that an output may be checked against.
 
 Text that a model generated never counts as a source.
+
+A result with more than 300 characters of its own, such as a search hit, counts even where it
+contains an argument. A tool that computes a new value from an invented argument is still a source.
+
+If a model invents the order "B-99", a tool's answer "B-99 not found" does not make "B-99" a fact.
 """
 
 from __future__ import annotations

@@ -334,6 +334,9 @@ class AllOf(QuorumVerifier):
     (`Verifier.is_judge`) follow one at a time while every verdict is a pass. The remaining judges
     run only before a human sees the output.
 
+    In a disputed vote, only the checks run on the candidates. The judges then verify the value that
+    the reviewer chooses.
+
     Examples:
         >>> from agentraft_ray.verifier import GroundingVerifier, RulesVerifier
         >>> AllOf(RulesVerifier(), GroundingVerifier()).name

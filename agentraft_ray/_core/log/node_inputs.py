@@ -2,6 +2,8 @@
 
 Each visit of a node receives the graph's whole state, so a copy for each visit would grow with the
 square of the visits. Instead, a blob holds only the difference from the previous visit's inputs.
+
+The inputs of one visit have the size limit of a task.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The exceptions of a step that reject a reply or action, so that the retry receives feedback."""
+"""The exceptions of a step that reject a reply or action, so that the retry receives feedback.
+
+A parse error after a model call counts as a rejection. This includes an error after calls that ran
+beside the model's, inside the `ctx.call` or graph's node that has called the model, or in a later
+node.
+"""
 
 from __future__ import annotations
 

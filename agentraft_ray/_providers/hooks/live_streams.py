@@ -1,4 +1,9 @@
-"""The relay of a recorded stream, whose caller receives the events while they arrive."""
+"""The relay of a recorded stream, whose caller receives the events while they arrive.
+
+Only the end of a reply is delayed, until the reply is recorded. Inside an effect, and in a
+`recorded` function, the whole stream is read before the caller receives its first event. In a
+replay, the replies of earlier calls are streamed again, except in the finished nodes of a graph.
+"""
 
 from __future__ import annotations
 

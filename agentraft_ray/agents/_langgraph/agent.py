@@ -90,6 +90,14 @@ def langgraph(
     Not supported: the functional API, node caches, checkpointers that keep state between
     invocations, and state that cannot be recorded.
 
+    The verifier of the whole step sees the same trace whether or not nodes are listed. If it
+    rejects the output without blame, all nodes after the last effect run again, and each model
+    receives the hint as a remark.
+
+    An open run continues under a release that lists further nodes in `checks`. Their recorded
+    updates are then verified without another model call. A release that removes a node's check or
+    approval cannot continue the run.
+
     Args:
         graph: The graph. An `InMemorySaver` is ignored, because the run's log replaces it.
         messages: The field of the state that holds the conversation, or "" if there is none.

@@ -10,6 +10,10 @@ node started. Its other keys depend on that part:
 - A set has "added" and "removed".
 - A list has "order", with the earlier index of each item, or None for the next item of "added".
   "size" is its earlier length.
+
+Changes are found in lists, dicts, sets, deques, dataclasses and Pydantic models, at any depth. An
+update is stored as a copy. If it puts one object into two fields, a later change affects only one
+of them.
 """
 
 import copy

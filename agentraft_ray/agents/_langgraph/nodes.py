@@ -34,6 +34,38 @@ __all__ = ["Checks", "Node", "build_checked_nodes"]
 class Node:
     """The check and the settings of one node in ``langgraph(checks=)``.
 
+    An update that a Pydantic state does not accept is rejected. A reviewer's edit must have fields
+    of the state, with values that their types and reducers accept, and must keep or empty
+    `"__changes__"`. To change one field, use
+    `agentraft review RUN accept --field 'messages[0].content=TEXT'`.
+
+    `GroundingVerifier` does not accept the text of an earlier node's model as a source, unless that
+    text quotes a real source. A judge sees such text with a label. Voters compare messages by their
+    text and tool calls, unless the vote has a `key`.
+
+    A node's `retry_policy` and `timeout` apply inside each attempt. Its `error_handler` runs when
+    the visit has used all its retries. It receives the node's last exception, or `CallFailed` after
+    a rejection. With `on_outage="raise"`, an outage reaches the handler at once.
+
+    To blame a node, use its name in `checks=`. Inside parallel subgraphs, "research/plan" means the
+    visit in the accuser's own branch. After parallel tasks have joined, add the index, as in
+    "grade[1]". Any other name fails the run with a list of the valid names. A reviewer can reject a
+    node's update, but cannot send the graph back to an earlier node.
+
+    These cases are rejected with an error:
+
+    - a subgraph that is listed together with one of its nodes;
+    - a node of a graph that another node invokes itself, instead of adding it with `add_node`;
+    - a vote on the whole graph, or a call of the adapter from another step function;
+    - `stateful=` with a listed node that does not act;
+    - a vote, retries, a timeout or `approve_before` on a node that acts;
+    - an update that is not data, such as an array, or has a class that no annotation of the state
+      names;
+    - a task input named `state`.
+
+    In a check's `output`, a `Command` appears as its update, with its route under "__goto__".
+    Changes in place that the node has not returned appear under "__changes__".
+
     Attributes:
         check: The node's verifier. Its `output` is the node's update, and `state` is the node's
             input as plain data. Further parameters name the task's inputs.

@@ -6,6 +6,9 @@ therefore logged, and a further start of the same visit asks first, whatever has
 
 These records are read from the logs of the run and its forks. They are not part of the journal,
 because a rollback discards the journal but not the action.
+
+If the check of such a node rejects its update, the run fails. After `agentraft retry RUN --fresh`,
+a human is asked the same question.
 """
 
 from __future__ import annotations

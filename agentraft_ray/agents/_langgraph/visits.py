@@ -1,4 +1,8 @@
-"""The graph's side of checked nodes: it numbers their visits, and runs each as a child run."""
+"""The graph's side of checked nodes: it numbers their visits, and runs each as a child run.
+
+A blamed visit receives the hints of parallel accusers together, unless a node that may act is
+running beside them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,22 @@
-"""The feedback that `recorded` adds to a step's model requests."""
+"""The feedback that `recorded` adds to a step's model requests.
+
+The hint quotes the rejected answer. The quotation is no source for grounding, and a judge does not
+read it.
+
+- In a graph with several conversations, only the model whose reply is the output is told that its
+  answer was rejected. The others receive the hint as a remark on the result, without a quotation.
+- The hint quotes the model's own reply, so data that the step's code has added does not reach the
+  model.
+- After a reviewer's note, it quotes the answer that the reviewer read, until the next note or a
+  change of the step's inputs.
+- A fork lacks the replies of its original run. It quotes the output that a note is about, if the
+  step's function is `llm` or an adapter other than `langgraph`. The same holds for a model inside
+  the process.
+- The samples of a vote receive no quotation.
+- If the model repeats its answer after a check's hint, the next retry omits the quotation.
+- If a model call fails permanently, for example because the quotation exceeds the context window,
+  the next retry continues from the last effect without it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The assignment of recorded responses to requests that may have changed."""
+"""The assignment of recorded responses to requests that may have changed.
+
+A request can change in a replay, for example because its prompt contains the time. If it precedes
+the step's last effect or question, it still receives its recorded response, so that the agent
+reaches the same effect. Later requests that have changed go to the model.
+"""
 
 from __future__ import annotations
 

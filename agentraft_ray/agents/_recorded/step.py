@@ -31,6 +31,28 @@ def recorded[F: Callable[..., Any]](fn: F, *, read_only: Collection[str] = ()) -
     in a replay. A stream is read to its end before `fn` receives its first event. If no model call
     is observed or reported, the step's cost is unknown, and a budget rejects the step.
 
+    An outage of an MCP request outside `ctx.call` ends the attempt, even if your framework catches
+    the error.
+
+    After a rejection, one retry of the step repeats only the last model call. That also applies to
+    the adapters, and requires all of these conditions:
+
+    - Another retry remains, because the last call may be unable to repair the output.
+    - One conversation made all of the agent's model calls. The calls of an adapter's tools,
+      sub-agents and guardrails do not count. A handoff to an agent with other instructions and
+      tools starts a new conversation, and so does a graph's node with its own messages.
+    - No effect and no human's answer followed that call.
+    - The step does not use `edits`, whose retries start from the original files.
+    - The step has no vote and no child runs, and the verdict blames no other step.
+
+    The results of undeclared tools are sources for verifiers. A guard's rule finds the call of such
+    a tool only if you make it with `current_step().call(...)`.
+
+    The hint is added to the first new request of the conversation whose reply was the output. If
+    the step has changed or combined the replies of several conversations, the last one receives the
+    hint as a remark, and so do parallel ones with the same system prompt. To choose the request
+    yourself, put `ctx.hint` into its prompt.
+
     Args:
         fn: A sync or async step function.
         read_only: The names of the hosted tools and MCP tools that change nothing. Any other MCP

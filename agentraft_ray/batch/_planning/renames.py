@@ -1,4 +1,7 @@
-"""The renaming of a document's row, which keeps its key and therefore its runs."""
+"""The renaming of a document's row, which keeps its key and therefore its runs.
+
+A document counts as renamed if exactly one missing path and one new path have its content.
+"""
 
 from __future__ import annotations
 

@@ -65,6 +65,16 @@ class FaithfulnessVerifier(ThresholdVerifier):
     The score ranks outputs and is not a probability. Its distribution depends on the step, so
     calibrate a threshold for each step.
 
+    The two labels of a span model must be `supported` and `unsupported`, `LABEL_0` and `LABEL_1` in
+    that order, or synonyms such as `clean` and `hallucinated`. The hint quotes up to three spans,
+    and the inbox marks them. A record is read as one line for each value, and a long output is read
+    in parts. A window has at most 8,192 tokens, so a sentence that needs two distant passages can
+    be a false alarm. The verifier abstains on more than 64 pairs of a window and a part, on more
+    than 2,000,000 characters, and on a PDF or an image.
+
+    The scores without a model were fitted on English. If the output is in another language than the
+    sources, only values and names are checked.
+
     Args:
         model: The folder, Hugging Face id or object store URL of a span model: a model of
             ``agentraft verifier train --method spans``, or a token classifier in LettuceDetect's

@@ -138,6 +138,10 @@ class GroundingVerifier(Verifier):
     cannot tell whether a true value is used for the right thing, except in `slots`. An output
     without any claim passes. Requires the extra ``grounding``.
 
+    A calculation that is written out, such as "40 + 80 = 120", is evaluated. Any other computed
+    number passes only if a simple calculation on grounded numbers explains it, so tell the model to
+    show its work.
+
     Args:
         sources: Texts or data, or a sync or async function of the request that returns them.
             Defaults to `given_to`.

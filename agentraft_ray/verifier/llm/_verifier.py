@@ -136,6 +136,16 @@ class LLMVerifier(ThresholdVerifier):
 
     The provider's SDK and credentials are not needed until the first verdict.
 
+    A judge compares the output with `Step(goal=)`. If the step has no goal, the judge receives the
+    templates and system prompts of the step and of its declared children instead, with their
+    placeholders unfilled. These prompts are never cut. If they are too long, the judge abstains, so
+    give such a step a goal.
+
+    A judge holds the output to the system prompt that the step has sent. Among several, only those
+    of the conversation that produced the output bind it, and those of sub-agents or critics are
+    context. That conversation is the one whose reply is most like the output. Declared prompts
+    always bind.
+
     Examples:
         Here the first reply promises a refund, so the judge rejects it and the step runs again.
 

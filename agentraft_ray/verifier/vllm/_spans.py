@@ -3,6 +3,10 @@
 Training and verdicts build their inputs here. Every span model gets the same template. It is that
 of RAGTruth (Niu et al., arXiv:2401.00396), on which public models such as LettuceDetect's were
 trained.
+
+The template is in English. The goals are its question, and each input, earlier output and source in
+the trace is a passage. On a test checkpoint, the score of each token equals that of the package
+`lettucedetect` 0.2.3.
 """
 
 import itertools

@@ -25,6 +25,11 @@ class TrainedVerifier(ModelVerifier):
     verdicts are computed together, outside the event loop. `VLLMVerifier` serves the same files on
     a GPU, with the same scores.
 
+    After a classifier's doubt in a child run, the parent step does not repeat the child. An
+    operator's `retry` runs the step again, without a hint. The reviewer sees the verdict's
+    reasoning, but no model does. With `ctx.call(verify=)`, a classifier's doubt raises
+    `CallRejected`, as any other rejection does.
+
     Examples:
         First run ``agentraft verifier train --batch june --out ./models/teams``. At a threshold of
         0.5, the classifier rejects an output if it finds another class more probable. Here the

@@ -1,4 +1,15 @@
-"""The rules that make a step's child runs run again."""
+"""The rules that make a step's child runs run again.
+
+After the blame of a child, the other children that started before it ended keep their results. If
+the step blames its own child, the calls around that child run again, except for an effect. A step
+has `Limits.max_rollbacks + 1` such blames for each child that it had at the first of them. After
+that, or inside an effect, a human reviews the step's output.
+
+A child that receives a hint may return the same output again. If the parent has started an effect
+after a child, such as paying the total that the child read, a retry ignores edits and hints for
+that child. Unless it is blamed, a child inside a replayed `ctx.call` does not run again, because
+replay skips the function that would request it.
+"""
 
 from __future__ import annotations
 

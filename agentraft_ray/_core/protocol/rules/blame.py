@@ -7,6 +7,13 @@ on the same path.
 If several checks reject an output, a rejection without blame wins, because a wrong output is no
 evidence against its inputs. A repeated output that a check has blamed is committed once more,
 because only the accuser can tell whether the repair has worked.
+
+A reviewer may decide that the blamed output was right. If the accuser's check fails again, the
+reviewer sees the accuser's output instead. If the accuser's own code raised the error, there is no
+output to review, and the run fails.
+
+A rejection by the built-in rules does not win over a blame, because an empty output or an error
+object is often the symptom of an earlier error.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ item waits in a child run, the accuser is the step that runs the child.
 
 No limit applies, because each request costs a human's action. The rejection is recorded at once,
 and withdrawn if the rollback is declined, so that a fork in between does not keep the wrong output.
+
+If effects have started since the earlier step began, a human is asked before the rollback. If the
+human declines, the item returns to the inbox.
 """
 
 from __future__ import annotations

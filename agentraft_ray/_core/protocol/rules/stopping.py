@@ -5,6 +5,12 @@ waits for the effects in flight. `RunState.is_stopped` keeps the steps from star
 
 The stop follows from the log, so a new owner stops the same steps. It does not wait for other work,
 because a thread cannot be stopped, and a model call does no harm once its effects are rejected.
+
+The items of the stopped steps leave the review inbox. Effects that are in progress get 30 seconds
+to finish.
+
+If a human declines the rollback, the stopped work continues with its answers and approvals, and
+uses no retry.
 """
 
 from __future__ import annotations

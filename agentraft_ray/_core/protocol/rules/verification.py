@@ -1,4 +1,8 @@
-"""Rules for verifying and committing an output: verdicts, faults and approvals."""
+"""Rules for verifying and committing an output: verdicts, faults and approvals.
+
+If an output waits because its verifier could not run, bulk approval skips it. Its row counts once
+towards the batch's failure rate. With `on_undecided="fail"`, the run fails instead of waiting.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The step or child run that a verdict's `blame` names."""
+"""The step or child run that a verdict's `blame` names.
+
+A step can blame only a step that it depends on. If its verifier names any other step, that is a
+fault of the verifier. If its own code does, the step fails.
+"""
 
 from __future__ import annotations
 

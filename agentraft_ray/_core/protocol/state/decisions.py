@@ -8,6 +8,16 @@ An ordinary run therefore writes no further record, and a copied decision is enc
 erased with its run. A decision stores digests of the outputs, findings and effects that the human
 saw. The outputs must be identical, because a vote's key ignores fields that the reviewer may have
 relied on.
+
+In a vote, an accepted value is reused only if the reviewer has seen every output. A prompt edit
+therefore does not repeat an answered dispute.
+
+Before an accepted value is used, it is verified again. It waits if it has a finding that the
+reviewer has not seen, or if it needs a new approval. A value that has been rejected in the meantime
+is not used.
+
+If an automatic retry repeats the very call that a reviewer has refused, it is refused without a
+question, also in a child run.
 """
 
 from __future__ import annotations

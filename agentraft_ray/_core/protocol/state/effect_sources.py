@@ -1,4 +1,13 @@
-"""The outputs that have led to a run's effects, which matter once a human undoes an effect."""
+"""The outputs that have led to a run's effects, which matter once a human undoes an effect.
+
+If a step returns the output that has led to an undone effect again, that output waits for review.
+
+- The rule covers every step that the acting step depends on, and the children without effects that
+  it has run before the effect. Each repeated output waits.
+- An output counts as repeated only if the outputs before it are the same too. The task may differ.
+- An acceptance from before the reversal does not count.
+- A vote first tries its remaining stages.
+"""
 
 from __future__ import annotations
 

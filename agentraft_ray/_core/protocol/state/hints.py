@@ -1,6 +1,16 @@
 """The hint that a step receives: the reviewers' notes, followed by the latest findings.
 
 The hint is derived from the run's state for each execution, so no rejection can overwrite a note.
+
+Several notes arrive oldest first, with the instruction to follow the later one in a contradiction.
+If the step has only one child run, its notes also reach that child's last step. With several
+children, the step must pass `hint=ctx.hint` to those that need them.
+
+In a fork, an agent whose model makes no HTTP requests starts without the note. It receives the note
+once one of its outputs has been rejected.
+
+A step's findings are dropped when an earlier step is rolled back. In a vote, a model that has not
+answered before receives no findings.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ An entry is identified by a path: the path of the enclosing entry or scope, foll
 of `SEGMENT_BYTES`. The journal is part of `RunState`, so it is rebuilt from the log. This module
 also has the rules for discarding outcomes. `agentraft_ray._core.worker.journal` executes and
 replays the calls.
+
+A call is replayed only if its arguments are unchanged. For example, a call whose prompt contains
+`ctx.hint` runs again after a rejection, even if it precedes the last effect.
 """
 
 from __future__ import annotations

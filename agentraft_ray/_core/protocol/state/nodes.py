@@ -3,6 +3,9 @@
 A checked node is a part of a step that is verified, retried and blamed on its own. Each visit of
 such a node is a child run that cannot act. A visit is named "a#2" if it is the second of node "a",
 "a#1[0]" if it is one of several parallel tasks, and "sub#1/a#1" inside the node "sub".
+
+Metrics and circuit breakers name the node "grade" of the step "answer" as "answer/grade". A
+transcript also has the results of the nodes that are not checked.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The steps that a run has reached, which a new release must leave unchanged."""
+"""The steps that a run has reached, which a new release must leave unchanged.
+
+A step is reached as soon as all its dependencies are committed, and stays so after a rollback.
+"""
 
 from __future__ import annotations
 

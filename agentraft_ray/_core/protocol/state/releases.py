@@ -5,6 +5,16 @@ A run may gain or change things, but never loses what it was submitted with.
 A plan is compared with the submitted plan instead of the latest one, so that a release can be
 undone. Batch rows and plans with an error bound need the same fingerprint, because a batch has its
 own versions, and a bound holds only for what was measured.
+
+An earlier release follows the same rules. It can take its own runs back until they reach a step
+that it lacks, and it never takes a run that was submitted with more. `resume` and `retry` apply
+these rules to any pipeline. A server and a repeated submission apply them only to a pipeline with a
+name, and otherwise require the same fingerprint.
+
+An open child run follows the same rules. If these rules exclude it, its parent waits with the
+reason `outage`, until a release that can continue the child resumes the parent. An unnamed child
+pipeline with other step names is another child. A vote that was interrupted keeps its samples of
+the old prompt, so it may need a review if the new prompt gives another answer.
 """
 
 from __future__ import annotations

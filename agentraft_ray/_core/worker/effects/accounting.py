@@ -1,6 +1,13 @@
 """The facts about earlier effects, and the questions that `rule.decide` makes of them.
 
 A step uses `Accounting` before each new effect or child run, and before it returns.
+
+After a hint or a model's reply, a human is also asked before an earlier effect is called with new
+arguments on the same entity. Without `entity=`, all calls of an effect share one entity. Entities
+are compared by their recorded values.
+
+A human is asked before a child tries a failed action again, if its parent has since acted in
+another way.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""The identity and version of a child run, and the rule for running it again."""
+"""The identity and version of a child run, and the rule for running it again.
+
+When a failed parent is retried, a failed child is retried at its failed step. The retry of a
+cancelled run replays its children, as it does its calls.
+
+An edit outside a child's own functions, such as in a helper, counts only in a fork of the parent.
+"""
 
 from __future__ import annotations
 

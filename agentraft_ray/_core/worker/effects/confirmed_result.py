@@ -1,4 +1,10 @@
-"""The result of an effect that has happened, but whose response was lost."""
+"""The result of an effect that has happened, but whose response was lost.
+
+A function with `-> None` needs no result, and an agent's model is told that the call succeeded.
+Without a return type, an entry such as 4711 stays text, and other text is read as JSON if possible.
+A number is passed as `result=120` in Python, or as
+`--field result=120 --field "kind_of_result=number or JSON"`.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,8 @@ declared effect. Only a repeatable effect adds its step and its ordinal among eq
 The run's state names the step that holds each effect. The owner decides that when it logs the
 outcome, so two parallel steps cannot both receive one receipt. An effect without a holder passes to
 the first step that requests it, so an equal call may move to another step.
+
+A step that is run again or renamed still receives the earlier results of its repeatable effects.
 """
 
 from __future__ import annotations

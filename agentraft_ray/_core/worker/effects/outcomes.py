@@ -1,4 +1,7 @@
-"""The evidence that a failed effect has not happened. Without any, its outcome is unknown."""
+"""The evidence that a failed effect has not happened. Without any, its outcome is unknown.
+
+The outcome is also unknown after a `ModelRetry` or `ToolException` that follows an outage.
+"""
 
 from __future__ import annotations
 

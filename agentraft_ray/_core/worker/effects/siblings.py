@@ -1,4 +1,13 @@
-"""The children of one execution of a step, and the earlier children that they replace."""
+"""The children of one execution of a step, and the earlier children that they replace.
+
+Children are matched by name. If neither child has a name, the first new child replaces the step's
+only earlier child.
+
+A child's new call is compared with the similar effects of its siblings from earlier executions.
+Calls are similar if they have the same function or `ctx.once` name, and no different entity. An
+entity, or the subject in the name, thus saves questions. If the answer `same` has passed an effect
+to a sibling that later gives it up, the parent asks about that effect before it returns.
+"""
 
 from __future__ import annotations
 

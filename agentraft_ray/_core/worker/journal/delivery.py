@@ -1,4 +1,8 @@
-"""Delivery of new and replayed outcomes to step code, one at a time and in log order."""
+"""Delivery of new and replayed outcomes to step code, one at a time and in log order.
+
+If a replay omits a recorded call, the later outcomes are delayed for 2 seconds. Then the call is
+skipped.
+"""
 
 from __future__ import annotations
 
