@@ -37,6 +37,28 @@ class Fleet:
     the change applies to every new verdict. If a method raises `InvalidConfig`, nothing has
     changed. Deployed verifiers survive the restart of any actor, and end with the deployment.
 
+    These rules decide when a model's server starts and stops:
+
+    - `wrap` does not see the models in guards and calls. They start at their first request.
+    - `wrap` raises `InvalidConfig` if the pipeline's models cannot fit the cluster together. On a
+      cluster that may grow, they wait instead, because Ray does not publish the autoscaler's
+      limits.
+    - After three failed starts in a row, a server's runs wait until you have corrected it and
+      resumed them.
+    - While runs wait for their generator, their unused judge keeps running, unless a replica is
+      waiting for a GPU. An open coordinator keeps no GPU, and neither does a run that waits for a
+      human.
+    - In a rollout, the new version waits up to `startup_timeout_s` for nodes. If no new replica has
+      room, the old version gives up a GPU first, and gets it back if the new version cannot start.
+
+    Ray exports vLLM's metrics with the labels `model` and `replica`, under names such as
+    `ray_vllm_num_requests_waiting`. Histograms have only their sum and count.
+
+    If Ray Serve is not running, the first model starts it without an HTTP proxy. If other
+    applications need the proxy, run `serve start` first, and set
+    `RAY_SERVE_USE_PACK_SCHEDULING_STRATEGY=1` on the head node. Otherwise two replicas that each
+    need half a GPU may occupy two nodes.
+
     Args:
         settings: The settings of the deployment's fleet.
         check: Raises `InvalidConfig` unless the deployment has this program's runtime environment,

@@ -1,4 +1,11 @@
-"""The options with which a batch command runs a prompt instead of a pipeline."""
+"""The options with which a batch command runs a prompt instead of a pipeline.
+
+A batch does not store the `command`, `server_args` and `ray_options` of `--engine`, which can run a
+program. With one of these, `batch run`, `batch retry` and `batch audit --all-voters` need
+`--engine` again. The review inbox then calls no model, and leaves retries to the next `batch run`.
+With `server_args`, it leaves all decisions to that command, and every audit of known answers needs
+`--engine` too.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The rules that decide which paths belong to a folder."""
+"""The rules that decide which paths belong to a folder.
+
+The rules are fixed at the capture, so a step cannot hide a file by editing `.gitignore`. A step
+that adds a file which only its edited rules would admit is rejected, because the result would lose
+that file.
+"""
 
 from __future__ import annotations
 

@@ -55,6 +55,16 @@ class Folder:
     stores, Python environments, `node_modules` and caches. Folders are equal if they were captured
     with equal files and have equal changes.
 
+    A submodule or an inner repository contributes its files, by its own rules. A file of Git LFS is
+    captured as it is checked out, as a pointer or as content. Of the permissions, only the owner's
+    right to execute a file counts in `digest`. An empty directory is kept, but a directory with
+    only ignored files is left out, as are sockets, pipes and devices. A link must be relative and
+    stay inside the folder. A name that is not UTF-8 appears as `os.fsdecode` returns it.
+
+    The digest covers only the files. A task or a row is therefore the same after its directory has
+    moved, and differs once a file has changed. A row's `output` reads captured files from the store
+    when you ask for them.
+
     Args:
         path: The directory, which is read now. Only `apply_to` writes to it.
         ignore: Patterns like those of .gitignore, which prevail over all other rules. For example,
@@ -157,6 +167,20 @@ class Folder:
         As in Git, the paths start at the top of the repository. A new or deleted directory has one
         line that starts with "#", which `git apply` skips. If a file can have no patch, for
         example because of a filter, `git apply` prints the cause and changes nothing.
+
+        The patch follows the repository's attributes and settings at the capture. `git apply` then
+        gives the same files as `apply_to`, except for what Git converts in any patch, such as line
+        ends under `eol=crlf`. The patch has the content of an LFS file instead of its pointer, so
+        it needs no LFS server, but `git apply --reverse` rejects it.
+
+        A file has no patch in these cases, so use `apply_to` instead:
+
+        - Another filter applies, such as git-crypt.
+        - Git would convert the content of an LFS file, for example because it lacks `-text`.
+        - The `working-tree-encoding` is not UTF-16, UTF-32, ISO 8859, KOI8 or CP1250 to CP1257
+          except CP1255, or the content is invalid in it.
+        - The same patch changes the file's filter or encoding.
+        - The old file is binary or large, and its run has been deleted.
         """
         return "".join(_patch(self))
 
@@ -189,6 +213,11 @@ class Folder:
 
     def apply_to(self, path: str | os.PathLike[str]) -> list[str]:
         """Write only the changes to a directory, either all or none. This is safe to repeat.
+
+        A changed path is a conflict if it has neither its old nor its new content. Other files may
+        differ freely. All new files are written to the directory's disk before any is replaced, and
+        an error undoes the work. If the process is killed, call this method again. A replaced file
+        keeps its permissions.
 
         Args:
             path: The captured directory, or another checkout of the same files.

@@ -1,4 +1,8 @@
-"""A decision model as the model of an `llm` step."""
+"""A decision model as the model of an `llm` step.
+
+If the server rejects a request as invalid, the stage abstains with a warning. In the last stage,
+the attempt fails. A batch stops a decision model that has answered none of its first 400 rows.
+"""
 
 from __future__ import annotations
 

@@ -105,6 +105,26 @@ def llm(
     rejected, and the retry's prompt includes the reason. Verifiers use the task and earlier outputs
     as sources, but not the prompt, so an answer copied from an example is not grounded.
 
+    A trained classifier or a decision model is a first stage, which abstains if it is unsure:
+
+    - After an abstention, the next stage answers without a hint. The breaker, the failure rate and
+      the report's rejections ignore the abstention.
+    - The stage abstains on any hint, such as a reviewer's note, because it would repeat its answer.
+    - A single large model after the first stages keeps the step's `max_retries`. With several,
+      stages replace retries. As in any vote, a row whose last attempt is rejected goes to review.
+    - A pilot with one model must name it in `model=`. `Vote([[model]])` has no retries and is
+      another version, so the plan would report its rows as stale.
+    - The prompt must be the function of a `Step`, in a pipeline or in a child run. That step cannot
+      have `calibration=`, and the same model cannot also be its verifier.
+    - A classifier runs on the CPU of the process or worker, and its loading counts against no
+      timeout. A worker without the extra `encoder` uses the fleet. To always use a vLLM server,
+      pass its settings, as in `engine={"trained": {"gpus": 0.1}}`.
+
+    The rules of `VLLMVerifier` decide which changes of a self-hosted model make rows stale. A new
+    address counts too, as when you move the model to a bucket. The weights of a model whose prompt
+    your own function calls do not count. After you add, remove or change a self-hosted voter, a
+    retry calls all voters again.
+
     Examples:
         >>> from dataclasses import dataclass
         >>> from agentraft_ray import Step, Task, llm, wrap

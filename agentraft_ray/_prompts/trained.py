@@ -1,4 +1,9 @@
-"""A classifier of ``agentraft verifier train`` as the model of an `llm` step."""
+"""A classifier of ``agentraft verifier train`` as the model of an `llm` step.
+
+A classifier with a class that the step lacks is rejected. A classifier does not read a placeholder
+that had one value in the whole pilot, such as the `{topic}` of a question. It abstains on rows with
+another value, with a warning, unless it was trained with `--inputs`.
+"""
 
 from __future__ import annotations
 

@@ -50,6 +50,29 @@ def edits(
 
     The copy is at `ctx.workdir`. It is not a sandbox: `fn` has all rights of its process.
 
+    After a kill, the next copy on that machine deletes the abandoned copy. If the disk is full, the
+    run fails with `FileUnavailable` before the step starts, and can be retried.
+
+    `source` selects the folder of exactly this input or step, without later edits. To give files to
+    a child run, pass it a `Folder`, and return its result.
+
+    With `edits(langgraph(graph, checks={...}))`, each attempt of a checked node has its own copy,
+    at `current_step().workdir`. Paths in the graph's state point into that copy. The graph receives
+    the node's edits when the node is committed, and a blame removes the edits from the blamed node
+    on.
+
+    If a node has changed files, the update that its check receives has the new `Folder` in
+    `output["__folder__"]`. A `CommandVerifier` tests the files as the node has left them. Ignored
+    files do not pass between a checked node and its graph, so install packages with `setup=`, which
+    runs in every copy.
+
+    Calls of one step that run in parallel take turns, so they must not wait for each other. A model
+    call of an agent needs no turn, but a node of a graph does.
+
+    A step that exceeds a limit of its folder, creates a link that leaves the folder or moves a file
+    to an ignored path is rejected, with a hint that names the path. So is a step that changes
+    nothing, unless it is a `Step(..., may_be_empty=True)`.
+
     Args:
         fn: A step function or an adapter's agent. If it returns text or a data class, that becomes
             the folder's `description`.

@@ -40,6 +40,12 @@ def run_command(
     programs, but no home directory, store or network. Its processes end when it exits, when the
     attempt ends, and when the worker dies.
 
+    A command inherits `PATH`, `HOME`, `USER`, `LANG`, `LC_ALL`, `TZ`, and the variables that locate
+    a toolchain, such as `VIRTUAL_ENV` or `JAVA_HOME`. With the network, it also inherits those that
+    locate certificates, but a proxy's variables must be in `env=`. The directory of the running
+    Python is the last entry of `PATH`. If `pip install .` has installed the captured project, its
+    sources are on `PYTHONPATH`, so that the tests import the edited ones. Standard input is empty.
+
     Args:
         command: The program and its arguments. For a shell, use `["bash", "-c", text]`.
         timeout_s: The time limit.

@@ -1,4 +1,8 @@
-"""The storage of folders' bases in the blobs of a run. See `_folders.bases`."""
+"""The storage of folders' bases in the blobs of a run. See `_folders.bases`.
+
+A run stores the captured files of its task once, compressed, in blobs of 16 MiB. Its outputs and
+child runs refer to them, and a fork copies them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""The installed packages in a captured directory. No copy has them, so a command borrows them."""
+"""The installed packages in a captured directory. No copy has them, so a command borrows them.
+
+The captured directory's packages are available only on a node that has that directory, and only if
+the copy has none of its own.
+
+To discard writes to these packages, the sandbox needs bubblewrap 0.11 and overlayfs. Otherwise they
+are read-only, but a tool can still create its cache in `node_modules`. With a `.venv`, commands get
+`UV_NO_SYNC=1`, so that `uv run` uses it as it is.
+"""
 
 from __future__ import annotations
 

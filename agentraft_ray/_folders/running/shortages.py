@@ -1,4 +1,7 @@
-"""The messages of a command that lacks disk space, memory, write access or a network."""
+"""The messages of a command that lacks disk space, memory, write access or a network.
+
+Such a message does not count if it is only a warning.
+"""
 
 import re
 import shutil

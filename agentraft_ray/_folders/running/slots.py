@@ -1,4 +1,8 @@
-"""A limit on the checks whose commands run at the same time in this process."""
+"""A limit on the checks whose commands run at the same time in this process.
+
+A worker runs one check per core at a time, and at least four. `timeout_s` starts with the command,
+so waiting for other checks does not reject a folder.
+"""
 
 from __future__ import annotations
 

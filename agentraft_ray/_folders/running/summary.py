@@ -1,4 +1,11 @@
-"""The part of a failed command's output that fits into a hint. It starts with the failure."""
+"""The part of a failed command's output that fits into a hint. It starts with the failure.
+
+Both ends of the output are kept. Of the rest, up to 20 lines are kept that name a failure, such as
+those that start with `FAIL` or `not ok`. A hint has 1,500 characters of these, from the first
+failure on, followed by up to 4,000 of the rejected diff. Colours are removed, paths in the copy
+become relative, and the values of secret variables are masked. A line that quotes one of the
+folder's files keeps its paths.
+"""
 
 import re
 from itertools import groupby

@@ -1,4 +1,9 @@
-"""Running a command without the sandbox, but still on the copy instead of its original."""
+"""Running a command without the sandbox, but still on the copy instead of its original.
+
+The command still starts in the copy, with the same few variables. Its process group is killed at
+the end, but a daemon can leave that group. Paths of the captured directory in its arguments lead to
+the copy, and `node_modules` is copied for each command.
+"""
 
 from __future__ import annotations
 

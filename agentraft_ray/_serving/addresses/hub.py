@@ -1,4 +1,7 @@
-"""Models on the Hugging Face Hub, which `huggingface_hub` downloads into its own cache."""
+"""Models on the Hugging Face Hub, which `huggingface_hub` downloads into its own cache.
+
+Without access to Hugging Face, a model that `hf download` has fetched still works.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The files that make up a model, and their digest."""
+"""The files that make up a model, and their digest.
+
+A trained model lists its checksums in `agentraft-manifest.json`. Without that file, each machine
+reads the weights in a folder once, and uploading a model to a bucket again may change its version.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 The classifier predicts a step's class from the step's inputs. An engine only supplies the mean of
 the encoder's token vectors.
+
+The score compares the probability of the output's class with that of the best other class. Above
+0.5, the classifier would have answered differently.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 Only the transport differs from OpenAI's protocol. An HTTP proxy for OpenAI's SDK would need a port,
 authentication and that SDK. Requests are not batched, because a batch would end with its longest
 reply. A server's start or loss is a harmless outage, because a request has no effect and no bill.
+
+`max_tokens=` stops a small model that repeats itself, and must fit the context together with the
+prompt. A request that is lost with its server is sent again, and is not charged. The time until the
+loss is noticed counts toward the step's timeout.
 """
 
 from __future__ import annotations

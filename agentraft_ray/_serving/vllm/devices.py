@@ -1,4 +1,9 @@
-"""Assigns the GPUs of this process to its vLLM servers, each of which would take the first."""
+"""Assigns the GPUs of this process to its vLLM servers, each of which would take the first.
+
+Without a cluster, each server gets the first visible GPU that has room for its share, or else the
+least used one. Separate programs do not coordinate. A server whose `server_args` set a parallel
+size sees all GPUs.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,18 @@ when the server exits again is the cause. This module performs no I/O.
 
 Groups of the square root of the suspects need two further starts, each of which takes minutes.
 Halving would need eight for 256 requests, and single requests would leave the GPU almost idle.
+
+These rules decide which request is blamed, and what follows:
+
+- The loss of a node blames no request.
+- A request counts as open during an exit if it was lost, or got a status of 500 or more in the 15
+  seconds before. Such a status therefore reaches its step only after that time.
+- These waits do not count for a step's timeout.
+- Requests are recognized by their content, so a prompt that contains the current time is never
+  isolated.
+- If the blamed request is a judge's, its row waits for a reviewer instead of failing, because the
+  output may be right.
+- For ten minutes, a blamed request fails without being sent. A later retry sends it alone.
 """
 
 from __future__ import annotations

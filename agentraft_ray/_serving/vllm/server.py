@@ -2,6 +2,12 @@
 
 A server listens on a Unix socket in a private directory, because vLLM's
 ``--api-key`` does not protect ``/classify`` and ``/pooling``.
+
+If a server fails to start twice with support for adapters, and then starts without it, it serves
+only the base model. Requests for an adapter then report the error of the failed start.
+
+The log of a local server is kept for a week in `agentraft-vllm-UID/logs`, under the temporary
+folder.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ In a row with effects, or a collected row, the nth equal call of a tool receives
 result or error. Calls are counted in each step and child run. A further call runs live, and so does
 any call beyond 256 KiB of results. A call always runs if it contains a model call, an effect, a
 child run or a question, or if its tool is `stateful`. `ctx.now()` returns the recorded time.
+
+The tools of a step that edits a folder always run again, because their results depend on the files.
 """
 
 from __future__ import annotations

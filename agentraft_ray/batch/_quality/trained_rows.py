@@ -1,4 +1,15 @@
-"""Recognizes a row by its content, so that a copy of a training row never tests a verifier."""
+"""Recognizes a row by its content, so that a copy of a training row never tests a verifier.
+
+Rows are copies if their inputs differ only in case, spacing or ids. Ids are the `id_column`,
+columns with names such as `order_id`, and mostly distinct numbers or codes beside a text.
+
+An audit recognizes training rows by their digests, which are kept in two places:
+
+- The model's `training.json` lists them. An audit that cannot read this list certifies nothing. It
+  does not look for the list of a `FleetVerifier`, or of a Hugging Face id with `base_url=`.
+- After training on a batch, the store has them too. There, they apply to every pipeline, and remain
+  after the rows are deleted or erased.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,15 @@ alarm is spent in proportion to the rows, and is 5 % for 100,000 rows.
 
 The test uses the mean probability instead of the share of abstentions, because that uses more of
 each prediction, at any threshold.
+
+Spot checks are chosen by a hash of the row, and only in batches. A batch compares two figures with
+their baseline: the stage's mean probability, by a z-test with Bennett's correction, and its
+differing spot checks, by Fisher's exact test. A row without a probability counts as 0.
+
+When a command ends, the rows since the last test are tested if there are at least 100. Fewer rows
+carry over to the next command. A row counts again after its input has changed, but not after a
+retry. The risk of 5 % assumes a random order, so a table that is sorted by topic can warn for that
+reason alone.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The injection of faults into the text that a step has written to a folder."""
+"""The injection of faults into the text that a step has written to a folder.
+
+`evaluate` injects its faults for text, such as `changed_number`, into the lines that a step has
+written to one file.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
 """Fits a classifier from a step's inputs to its class, on the mean vector of a frozen encoder.
 
 Each fold has a linear layer that was fitted without it, so no row is scored by weights that saw it.
+
+A classifier learns from the batch's own outputs, so it also works without labels. A digest of its
+inputs assigns each row to one of ten folds, so the training batch is checked as strictly as new
+rows are.
 """
 
 from __future__ import annotations

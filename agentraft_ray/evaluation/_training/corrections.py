@@ -1,4 +1,9 @@
-"""Derives the unsupported spans of an output from a human's correction of it."""
+"""Derives the unsupported spans of an output from a human's correction of it.
+
+A correction marks the words that it deletes or replaces. It marks nothing if it only adds words, or
+if it keeps less than a third of them. A wrong output without spans does not train the model, but
+still measures it.
+"""
 
 import difflib
 import re

@@ -1,4 +1,8 @@
-"""The address that a training run writes to: first its checkpoints, and then the model."""
+"""The address that a training run writes to: first its checkpoints, and then the model.
+
+The model cannot be loaded until it has been saved whole. The checkpoints are then deleted, and the
+command rejects that address from then on.
+"""
 
 from __future__ import annotations
 

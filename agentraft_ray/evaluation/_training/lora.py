@@ -1,4 +1,8 @@
-"""Trains a LoRA adapter with TRL, to answer `VLLMVerifier`'s prompt with the label's letter."""
+"""Trains a LoRA adapter with TRL, to answer `VLLMVerifier`'s prompt with the label's letter.
+
+An adapter names its base model by its Hugging Face id and commit, or by its URL. If the base is a
+local folder and `--out` is a URL, the base is saved with the adapter.
+"""
 
 from __future__ import annotations
 

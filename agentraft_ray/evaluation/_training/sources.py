@@ -1,4 +1,8 @@
-"""Reads the files and batches of a training run, and chooses its method."""
+"""Reads the files and batches of a training run, and chooses its method.
+
+A file has no types, so its outputs count as classes if they are short values that occur at least
+four times on average. `--method` overrides that.
+"""
 
 from __future__ import annotations
 

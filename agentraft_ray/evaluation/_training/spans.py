@@ -1,4 +1,13 @@
-"""Fine-tunes all layers of an encoder to find the unsupported tokens of an output."""
+"""Fine-tunes all layers of an encoder to find the unsupported tokens of an output.
+
+The loss covers each token of the output. By default, training makes two passes in steps of 8
+outputs, at a learning rate of 3e-5. It uses bfloat16 if the GPU supports that. `--model` may also
+name a span model, whose training then continues. Its rows then test neither this training nor the
+new model.
+
+An output whose sources need several windows does not train, because a label does not say which
+window supports it.
+"""
 
 import itertools
 from collections.abc import Sequence

@@ -1,4 +1,13 @@
-"""Collects the labels in a store: audits, known answers, reviews and the verdicts of checks."""
+"""Collects the labels in a store: audits, known answers, reviews and the verdicts of checks.
+
+Training never uses a first stage's answers, unless a human has confirmed them. A classifier also
+skips the rows in which a parent step, or a later step without a recorded model call, may have
+passed one on.
+
+A review or a comparison measures a row only if the audit has drawn that row, and all rows before it
+have labels. Imported answers follow the same rule if they favour the rows that differ in an
+experiment (Fisher's exact test, p < 0.01).
+"""
 
 from __future__ import annotations
 

@@ -99,7 +99,17 @@ class TrainingResult:
 
     @property
     def min_probability(self) -> float | None:
-        """The default threshold of a classifier as a first stage, or None if it may only verify."""
+        """The default threshold of a classifier as a first stage, or None if it may only verify.
+
+        With 300 random labels or more, it is the threshold with the fewest errors on those rows,
+        and promises nothing. Training reports the change in errors with an interval, which is
+        optimistic because the same rows chose the threshold.
+
+        With fewer labels, it is the lowest threshold that passes a binomial test. It promises with
+        95 % confidence that at most 5 % of all rows differ from the large model. A rare class can
+        vanish within those 5 %, so training names each class whose rows the stage often gives to
+        another class.
+        """
         return self._stage.record.min_probability if self._stage else None
 
     @property
@@ -154,6 +164,42 @@ async def train_verifier(
     """Train a verifier on a batch or on files, measure it, and save it if it passes the gate.
 
     This is ``agentraft verifier train``. It prints its progress and its warnings about the data.
+
+    A classifier needs at least 50 different rows. Its default encoder,
+    `sentence-transformers/all-MiniLM-L6-v2`, reads the first 512 tokens, and training warns if
+    inputs are longer. Training also warns if the encoder needs more than 1.7 tokens per word. The
+    encoder then hardly knows the language, and the classifier can be useless although it passes the
+    gate. Only the steps of the batch's own pipeline are read. To train on a child run, write its
+    inputs and outputs to a file.
+
+    For a classifier, a class that a human has entered or confirmed replaces the output, and counts
+    ten times. An output that is only marked as wrong measures the classifier, but does not train
+    it. So enter the correct class when you audit. `trust_verifiers` finds retried outputs only if
+    they ran with `wrap(keep_rejected=True)`.
+
+    Write a known answer like an output: `true` or `false`, an enum's value, or `null` for None. A
+    blank cell means that the answer is not known. With `field`, a batch's known answer is either
+    the whole record in JSON, or only that field. A record that is only marked as wrong is not used,
+    because the error may be in another field. The report counts the errors in `field`, whereas
+    `measure_verifier` and an audit's shadow count those in all fields.
+
+    A classifier with fewer than 10 right or 10 wrong labels is saved without a measurement. With
+    fewer than 30 right labels, its threshold stops 10 % of all outputs.
+
+    If the gate rejects a span model or an adapter, its last checkpoint stays, so that `force` can
+    save it without training again.
+
+    The default encoder of a head, `cross-encoder/nli-MiniLM2-L6-H768`, reads 512 tokens of English.
+    For heads, classifiers and span models, `model` may be any BERT, RoBERTa, XLM-RoBERTa or
+    ModernBERT.
+
+    With more than 300 classes, pass `method="classifier"`. For inputs that are not English, try the
+    model `sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2`.
+
+    The command exits with 1 if the model is not saved.
+
+    An adapter of a 7B model with prompts of 8,192 tokens should need about 21 GB of GPU memory. To
+    use less, lower `max_prompt_tokens`, or pass `--load_in_4bit` in `trainer_options`.
 
     Example::
 

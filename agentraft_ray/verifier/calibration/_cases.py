@@ -257,6 +257,22 @@ def read_cases(path: Path | str) -> list[LabelledCase]:
     error type), ``answer`` (the correct output) and ``spans`` (its wrong parts). Lines without any
     of these are skipped.
 
+    A line may also have `history`, the earlier outputs as `[["step", output], ...]`, `calls`, the
+    step's trace, and `prompts`, its templates as `[{"template": ..., "system": ...}]`. In Python,
+    `Audit.cases()` and `client.labelled_cases()` return the labels of audits and reviews.
+
+    These keys are read:
+
+    - ``inputs`` has the task's inputs. Instead, ``sources`` may have a text or list that the output
+      is based on.
+    - ``answer`` is not known if it is null or a blank text.
+    - ``label`` is ``NONE`` or an error type. An error without a type counts as ``HALLUCINATION``.
+    - Each of the ``spans`` is a quotation that occurs once in the text, or ``[start, end]`` in
+      characters. An empty list marks a right output.
+    - ``goal`` is the task's goal. Give the same goal and inputs as your pipeline does.
+    - ``group`` is a key for related outputs, such as their customer. A classifier uses it only for
+      its intervals.
+
     Raises:
         InvalidConfig: The file is unavailable, a line is invalid, or no line has a label.
     """

@@ -34,6 +34,38 @@ class VLLMVerifier(ModelVerifier):
     `TrainedVerifier` describes the verdicts of a trained classifier, and `FaithfulnessVerifier`
     those of a span model.
 
+    An adapter's `adapter_config.json` contains the address of its base model, which may be any
+    folder, bucket or Hugging Face id. `revision=` pins only the adapter. The base is pinned only by
+    `revision` in that file, which `agentraft verifier train` sets. An adapter that changes
+    `lm_head` or the embeddings is rejected, because vLLM would skip those weights. Merge it with
+    `merge_and_unload()`.
+
+    If you copy `server_args` from a model card, replace `--max-model-len`, `--tensor-parallel-size`
+    and `--revision` with `max_prompt_tokens`, `gpus` and `revision`. Those arguments are rejected,
+    as are `--hf-token`, `--api-key` and `--served-model-name`. Other arguments are not examined.
+    The server receives no secret variables, so a `command` that needs a secret must read it from a
+    file.
+
+    A `Path` always means a folder. A text such as `owner/name` means a Hugging Face id, unless
+    `owner` is a usual name of a folder, such as `models` or `out`, or is a folder in the working
+    directory, in the project or beside the script. To use such an id, pass `revision=`.
+
+    With `base_url`, the verifier still reads the small files at the model's address, unless that is
+    a Hugging Face id. If you trained an adapter with `--max-prompt-tokens`, give the server the
+    same `--max-model-len`.
+
+    A batch's rows become stale if you change a self-hosted model's weights, configuration or
+    tokenizer, or its `dtype`, `quantization`, `max_prompt_tokens`, `server_args` or `served_name`.
+    The other settings do not count, nor does the host of `base_url`, or a commit on Hugging Face in
+    which no model file differs.
+
+    An adapter uses the tokenizer and chat template of its base, so merge it into the base if you
+    trained it with others. The server reserves memory for four adapters. If you use none, set
+    `max_lora_rank` to 0. Adapters are very slow on vLLM's CPU build.
+
+    With `AGENTRAFT_VERIFIER_PROVIDER=local`, `wrap` uses the model that `AGENTRAFT_VERIFIER_MODEL`
+    names.
+
     Examples:
         The folder `./models/judge` contains an instruct model, which gets half of a GPU.
 

@@ -1,4 +1,20 @@
-"""The files that a step's calls change. They are recorded and replayed with each outcome."""
+"""The files that a step's calls change. They are recorded and replayed with each outcome.
+
+In a replay, these rules apply to a recorded call:
+
+- If it has found other files than the copy has now, it runs again, unless it is or contains an
+  effect.
+- If it has created ignored files, such as packages, it runs again for them, but the step receives
+  its recorded result and changes. Caches do not count.
+- If such a call has used a model or is an effect, its ignored files are stored with it, up to half
+  of the payload limit. Beyond that, a model call runs again, and for an effect a human decides
+  whether to continue without them.
+- If it was cancelled, its changes are undone, as they were at the cancellation.
+- If it is an effect that has changed a file which now has other content, text that it has appended
+  is appended again. After any other change, a human must agree to replace the file.
+
+Each call looks at every file of the copy twice, including ignored packages.
+"""
 
 from __future__ import annotations
 
