@@ -1,6 +1,13 @@
 """The pipelines that a coordinator has loaded.
 
 Pipelines are registered by clients or read from the store. Workers load them before a run starts.
+
+A run that is restored after a crash prefers the code that was submitted last with its own
+fingerprint and checks. If there is none, it uses a later release.
+
+A pipeline that is sent by value needs no new deployment. Waiting runs go to the release that has
+called `Coordinator.resume_all` last. If that release rejects a run, the run continues with its own
+code, provided that the deployment still has that code.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """The deployment settings, and the store that they describe.
 
 `wrap`, `Client`, the command line, the server and the cluster all resolve their store here.
+
+`AGENTRAFT_HOME` alone does not make a single run durable.
 """
 
 from __future__ import annotations

@@ -361,6 +361,10 @@ class Cluster:
     ) -> Coordinator:
         """Create the coordinator that `wrap(pipeline, cluster=cluster)` returns.
 
+        A verifier that is given by its import path must be a `Verifier`, or a check that your
+        application defines. Before a run starts, a worker of each group imports the pipeline and
+        compares its fingerprint.
+
         Args:
             pipeline: The pipeline, or its import path.
             verifier: The default verifier, its import path, or None for the built-in default.
@@ -435,6 +439,8 @@ class Cluster:
         must be submitted again, and `stats` counts it as stuck until then. A run that is suspended,
         whose log lost records, or that was taken over too often without progress, must be resumed
         explicitly. Unlike `Coordinator.resume_all`, this method scans the store only once.
+
+        It takes no run from a deployment that is still alive, so shut the old one down first.
 
         Returns:
             The number of runs that were resumed.

@@ -1,4 +1,8 @@
-"""Directories as inputs of a run, and the diff of its `Folder`."""
+"""Directories as inputs of a run, and the diff of its `Folder`.
+
+`--apply` exits with 1 if a folder's changes conflict with the directory. Only the patch of
+`show RUN --diff` is written to a pipe without escapes, so that `git apply` accepts it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The commands that execute runs, in this process or on a cluster: run, resume and retry."""
+"""The commands that execute runs, in this process or on a cluster: run, resume and retry.
+
+`resume` and `retry` also continue runs that a script has started with `wrap`, if the pipeline, and
+the verifier if one was passed, are variables of an importable module. Otherwise they need
+`--pipeline` and `--verifier`.
+"""
 
 from __future__ import annotations
 

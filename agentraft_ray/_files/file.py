@@ -64,6 +64,11 @@ class File:
     The digest is computed on first use, and never changes. The log stores the digest and the
     location, but not the content. Files with equal content and pages are equal.
 
+    The digest is computed in a stream, so a step may receive a file beyond the limit of `read`, and
+    open its `location`. The parts of a document share it: a local file is read in place, an object
+    is downloaded once by each process, and a step stores the bytes of `File(data)` once for all its
+    calls and child runs. Only a child with `isolate=` receives a copy.
+
     Args:
         source: A path, or a URL on S3, GCS or Azure. Bytes are the content itself, and are stored.
 

@@ -1,6 +1,9 @@
 """The deadline of a request to a model.
 
 The timeouts of the HTTP libraries apply to each read, so a server that trickles never reaches them.
+
+The deadline covers the whole reply, streamed or not, and has one second of grace. It excludes waits
+for a rate limit or the store.
 """
 
 from __future__ import annotations

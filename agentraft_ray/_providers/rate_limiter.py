@@ -2,6 +2,9 @@
 
 One instance serves a process, one serves a cluster, and each verifier endpoint has one for its
 connections.
+
+Without `rate_limits`, the requests per minute are bounded by the concurrency of runs and judges,
+and fall when a provider answers with status 429.
 """
 
 from __future__ import annotations

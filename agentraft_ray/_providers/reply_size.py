@@ -1,4 +1,9 @@
-"""The limit on the bytes of a model's reply, which applies while it is read and decompressed."""
+"""The limit on the bytes of a model's reply, which applies while it is read and decompressed.
+
+The limit on a reply also applies to each result of a job, and to the conversations that a step
+holds through its own SDK client, which keeps its own timeout. A reply that is too large rejects the
+attempt.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The process's limit on open files, which also limits its connections."""
+"""The process's limit on open files, which also limits its connections.
+
+If a process runs out of open files or threads, the step waits without using an attempt, and its
+batch lowers the concurrency.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Detection of a Ray job and of its temporary working directory, without importing Ray."""
+"""Detection of a Ray job and of its temporary working directory, without importing Ray.
+
+Ray deletes a job's copy of the code, so `~/.agentraft` stands in for the `.agentraft` of that copy
+when the job looks for its embedded store.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,16 @@
 It is in `AGENTRAFT_HOME`, in the project, or in the user's state directory, but never in a
 directory that Ray deletes. The user's store does not depend on a script's location, so a moved or
 copied script finds the record of its effects.
+
+If the working directory has another store, `wrap` raises `InvalidConfig` with the setting to use.
+So it does for a script that has left the store in which release 0.9 ran it, if its path or its
+content is unchanged.
+
+If a settings file is added to a directory in which a program has used the user's store, that
+project keeps the store, unless it sets `directory`.
+
+The search for an existing `.agentraft` does not go up to the home directory, or to a shared
+directory such as `/tmp`.
 """
 
 from __future__ import annotations

@@ -89,6 +89,9 @@ class TreeNode:
 class RunTree:
     """The first 100 steps of a run, with at most 5,000 calls and 100 attempts of each step.
 
+    Only the adapters of frameworks report agents' names, and PydanticAI's sub-agents must be in
+    `sub_agents=`.
+
     Attributes:
         omitted_steps: The number of further steps.
         omitted_calls: The number of further calls of these steps.

@@ -97,6 +97,9 @@ class Pipeline:
         The copies are named ``step[0]``, ``step[1]`` and so on. They are generated on access, so a
         long chain needs no extra memory.
 
+        The number of repetitions has no limit. Nor has the sum of a run's outputs, which are read
+        from the store when they are used.
+
         Args:
             steps: The step or steps to repeat. They must not set `after`.
             times: The number of repetitions.

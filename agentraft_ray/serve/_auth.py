@@ -1,6 +1,18 @@
 """Authentication with scoped bearer tokens, and the rules for who may approve.
 
 Only the digests of tokens are stored, so reading the tokens file does not reveal them.
+
+With several reviewers, equal values agree, such as `12.5` and `12.50`, and only a reviewer's latest
+decision counts. The item shows who has decided what (`proposed`), and the log records each name. An
+edit returns to the inbox for these approvals. To send a run back, a token must have access to the
+pipeline of the blamed step.
+
+Undone effects need all reviewers too, so such a server rejects `undone` in a retry or fork.
+Corrections of results would bypass the reviewers, so an audit there offers only right, wrong and
+unsure.
+
+The rules of a child run's own pipeline also apply to its effects: to `undone` in a retry or fork,
+to the answers `undone` and `same`, and to the answer whether an effect has happened.
 """
 
 from __future__ import annotations

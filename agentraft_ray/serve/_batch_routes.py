@@ -1,6 +1,11 @@
 """The routes under ``/v1/batches``.
 
 An action on a row follows the same rules as that action on the row's run.
+
+Stale rows are found by the pipeline that last ran the batch.
+
+The monitor can pause a batch, and accept, retry or cancel its rows. The server does not run
+batches, so retried rows wait for the process that does.
 """
 
 from __future__ import annotations

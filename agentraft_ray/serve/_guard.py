@@ -1,4 +1,7 @@
-"""ASGI middleware for authentication, host and origin checks, and the limits on requests."""
+"""ASGI middleware for authentication, host and origin checks, and the limits on requests.
+
+A server that has generated its own token also accepts `localhost`.
+"""
 
 from __future__ import annotations
 

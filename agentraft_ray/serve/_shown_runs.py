@@ -1,4 +1,14 @@
-"""Runs as the monitor shows them, so that its pages derive no state themselves."""
+"""Runs as the monitor shows them, so that its pages derive no state themselves.
+
+If a judge does not pass an output, the run's page also shows the judge's prompt, except in a batch.
+The runs of an evaluation appear only on the page of its batch. The button "Retry" on the page of a
+child run retries its topmost parent.
+
+The list of runs searches ids, goals and errors. A checked node that has blamed another appears as
+"sent back", and counts among the failed runs. While a batch is stalled, the pages of its unfinished
+runs name the unavailable service. Any other run names it once it stops retrying in place, after at
+most a minute.
+"""
 
 import dataclasses
 import re

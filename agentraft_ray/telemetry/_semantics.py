@@ -5,6 +5,9 @@ and their Python constants were deprecated. The names are therefore defined only
 semantic-conventions-genai 0.1.0.
 
 No span contains user or model text, such as a goal, input, output, hint, reasoning or evidence.
+
+If a provider has reported its input, tokens that a step reports only as a total count as output in
+the span's usage.
 """
 
 from __future__ import annotations

@@ -52,6 +52,10 @@ class RedisCheckpointStore(RemovalMethods, TableMethods):
     Only a run's current owner can append to its log. The appends of all runs on one event loop are
     sent in shared batches. The store connects on first use.
 
+    A store object that you create takes only its encryption key from the environment and the
+    settings files. Pass its other settings to the constructor, as in
+    `RedisCheckpointStore(url, limits=Limits(retention_s=3600))`.
+
     Args:
         url: The server URL. Redis Sentinel and Redis Cluster URLs are supported.
         prefix: The prefix of all keys.
