@@ -75,6 +75,8 @@ class FaithfulnessVerifier(ThresholdVerifier):
     The scores without a model were fitted on English. If the output is in another language than the
     sources, only values and names are checked.
 
+    Without a model, the verifier needs no account or download.
+
     Args:
         model: The folder, Hugging Face id or object store URL of a span model: a model of
             ``agentraft verifier train --method spans``, or a token classifier in LettuceDetect's

@@ -2,6 +2,8 @@
 
 The plan is stored in `RunAdmitted`, so a log can be replayed, audited and resumed without the code
 that produced it. The plan's digest is the pipeline's fingerprint. A repeated block is stored once.
+
+The fingerprint does not cover code, checks, or the settings for retries, timeouts and budgets.
 """
 
 from __future__ import annotations
