@@ -659,6 +659,7 @@ class CoordinatorActor(ControlledActor):
             advice=advice,
             timings=self.timings,
             is_late=lambda: self._is_evacuating or self.lease.is_late(),
+            # Requests are sent only in the lease's first half, so they expire before the lease.
             good_for_s=self.settings.limits.lease_ttl_s / 2,
             confirm=self.lease.confirm,
         )
@@ -749,6 +750,7 @@ class CoordinatorActor(ControlledActor):
             _log.warning("Coordinator %d has renewed its lease, and its runs continue.", index)
 
     def _statistics(self) -> Statistics:
+        # This runs on the control thread, so the dicts are copied before they are iterated.
         pools = [self.verifier_pool, *self.pools.values()]
         statistics: Statistics = {
             "runs": len(self.scheduler.runs) + len(self.manager.unloaded),

@@ -79,6 +79,7 @@ from agentraft_ray.errors import (
 from agentraft_ray.taxonomy import FREE
 from agentraft_ray.telemetry._tracing import current_trace, trace_text, tracing
 
+# Verdicts and rollbacks refer to log positions, so an omitted record must keep its place.
 NOTHING = CostBooked(FREE, 0.0)
 """The record that a fork stores in place of a record that it omits from the original run."""
 
@@ -437,6 +438,7 @@ async def fork(
             f"A fork must start from a real run, got {run_id} of an experiment, whose effects have "
             "not happened. Fork the run of the batch's own row."
         )
+    # This raises an error for an incomplete fork or a collected copy.
     await logs.read_admission(run_id)
     origin, records = await _read(logs, run_id)
     plan = plan or origin.plan
@@ -507,8 +509,10 @@ async def fork(
         raise RunExpired(f"run {run_id!r} was erased.", run_id=run_id, outcome=ERASED)
     if state.keys_of:
         await add_fork(logs, origin, new_id)
+    # The epoch must exceed those of the copied claims, and that of an interrupted copy.
     token = OwnerToken(max(origin.token.epoch, meta.token.epoch) + 1, owner)
     claim = OwnerClaimed(token.epoch, token.owner, time.time())
+    # An interrupted copy continues where it has stopped. `shared` lacks the first record.
     await _copy(logs, run_id, [*shared[state.index - 1 :], claim], state, meta.token, token)
     return state
 
@@ -774,6 +778,7 @@ async def _copied_blobs(
         if data is not None:
             name = logs.cipher.blob_name(digest)
             copied.append((name, logs.cipher.encrypt_blob(target, name, data)))
+        # A rejected output need not have a blob; see `blobs_of`.
         elif not isinstance(record, AttemptRejected):
             raise LogCorrupted(
                 f"run {source} cannot be copied, because a blob of its log is missing.",

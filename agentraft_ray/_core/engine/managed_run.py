@@ -227,6 +227,7 @@ class ManagedRun[P: HostedPipeline](ActiveRun):
         """Stop notifying a follower."""
         self.followers.pop(follower, None)
         if follower in self.listeners:
+            # The list is replaced, because the manager may be iterating over it.
             self.listeners = [other for other in self.listeners if other != follower]
 
 

@@ -503,6 +503,7 @@ class Scheduler[R: ActiveRun]:
         run.leave()
         if run.is_metered:
             self.host.on_spending(run)
+        # A successor may already have the same run id.
         if self.runs.get(run.run_id) is run:
             del self.runs[run.run_id]
         for number in list(run.calls):
@@ -534,6 +535,7 @@ class Scheduler[R: ActiveRun]:
                 self.host.on_load(run, "slow")
             elif run.batch and type(event) is StepCalled and _shows_effect(event):
                 self.host.on_effect(run)
+            # The calls go first, because calls after the outcome would be ignored.
             if isinstance(event, StepReturned | StepRaised) and event.called is not None:
                 self._events.append((run, msgspec.structs.replace(event.called, call=event.call)))
             if type(event) is StepReturned:
@@ -541,6 +543,7 @@ class Scheduler[R: ActiveRun]:
             elif type(event) is VerdictReturned:
                 event = _record_verdict(run, step, event)
             elif type(event) is StepRaised and event.outage is not None and known.has_returned:
+                # The step has worked in this process, so its service gets the long outage timeout.
                 event = msgspec.structs.replace(
                     event, outage=msgspec.structs.replace(event.outage, has_answered=True)
                 )
@@ -562,6 +565,7 @@ class Scheduler[R: ActiveRun]:
                     run.machine.feed(event, now)
                     self._due[run] = None
                 elif type(event) is PermitGranted:
+                    # The run has left, and cannot release the permit itself.
                     run.hosted.breakers.settle(event.permit, "released", now)
             except Exception as error:  # noqa: BLE001 - an error breaks only its own run
                 self._drop_broken(run, error)
@@ -583,6 +587,7 @@ class Scheduler[R: ActiveRun]:
                 run.recording = {}
             run.recording[number] = done
             event = msgspec.structs.replace(event, number=number)
+        # Even an abandoned attempt's message is fed, for its cost and its effects' results.
         self.on_reply(run, event, -1)
 
     def deny(self, run: R, call: Call, exhausted: tuple[str, float]) -> None:
@@ -649,6 +654,7 @@ class Scheduler[R: ActiveRun]:
         while self._timers and self._timers[0][0] <= now:
             due, run_id = heapq.heappop(self._timers)
             run = self.runs.get(run_id)
+            # A replaced timer stays in the heap, and is skipped here.
             if run is not None and run.wake_at == due:
                 run.wake_at = None
                 self.on_reply(run, Tick(), -1)
@@ -689,6 +695,7 @@ class Scheduler[R: ActiveRun]:
     def _command(self, run: R, command: Command, now: float) -> None:
         if run.seen is None:
             run.seen = set()
+        # A command stays in the inbox until its record is appended, so it can arrive again.
         if command.id not in run.seen:
             run.seen.add(command.id)
             event = command_event(run.run_id, command, self.cipher)
@@ -718,6 +725,8 @@ class Scheduler[R: ActiveRun]:
                     if commands is None:
                         run.ready = run.machine.take_ready()
                         if run.state.finished is not None and run.state.children:
+                            # The children are cancelled first. After a crash, a finished run gets
+                            # no new owner that could cancel them.
                             self.host.on_ending(run)
                         else:
                             self.appends.append(run)
@@ -740,7 +749,9 @@ class Scheduler[R: ActiveRun]:
         if run.is_metered:
             self.host.on_spending(run)
         wake_at = run.machine.wake_at
+        # A later deadline needs no timer yet, because the earlier tick leads here again.
         if wake_at is not None and (run.wake_at is None or wake_at < run.wake_at):
+            # A backward jump of the clock is handled first, so that the new timer is not shifted.
             self._seen_time()
             run.wake_at = wake_at
             heapq.heappush(self._timers, (wake_at, run.run_id))
@@ -802,6 +813,7 @@ class Scheduler[R: ActiveRun]:
     def _run_step(self, run: R, command: RunStep, now: float) -> None:
         if run.hosted.compiled.only_commits:  # A decision has arrived after `may_continue`.
             self._drain(run, now)
+        # The attempt may have ended while the append was in flight.
         elif run.machine.waits_for(command.call):
             start = self.host.on_batch_work if run.batch else self.executor.run_step
             start(run, command)
@@ -811,6 +823,7 @@ class Scheduler[R: ActiveRun]:
         if answer is not None:
             self._events.append((run, answer))
         else:
+            # The entry keeps the call alive, so that no other object can get its id.
             self._asked[id(command.call)] = (command.call, run)
 
     def _cancel(self, run: R, command: CancelAttempt, now: float) -> None:
@@ -819,6 +832,7 @@ class Scheduler[R: ActiveRun]:
             run.machine.feed(event, now)
 
     def _verify(self, run: R, command: Verify) -> None:
+        # The attempt may have ended while the append was in flight.
         if not run.machine.waits_for(command.call):
             return
         if not run.hosted.compiled.may_verify(command.step):

@@ -103,6 +103,7 @@ class RunMachine(Run):
         state = self.state
         if state.finished is not None:
             return
+        # The previous owner's calls in flight are lost, so their estimated cost is charged.
         if self.lost is not FREE:
             self.record_estimates()
         if state.claims > self.policies.max_claims:
@@ -137,6 +138,7 @@ class RunMachine(Run):
             self._full += (self._take_next(),)
         call = getattr(event, "call", None)
         if call is not None:
+            # Each owner numbers its calls anew, so a number alone may match a former owner's call.
             attempt = self._calls.get(call.number) if call.token == self.token else None
             rule = (
                 transitions.TRANSITIONS.get((attempt.phase, type(event)))
@@ -301,6 +303,7 @@ class RunMachine(Run):
         for effect in self.running_effects.values():
             if effect.due is not None and (earliest is None or effect.due < earliest):
                 earliest = effect.due
+        # The time budget is not enforced during a stop, so its timer would fire repeatedly.
         limits = None if self.deferred else self.policies.budget
         if (
             limits is not None
@@ -389,6 +392,7 @@ class RunMachine(Run):
         if self.deferred or transitions.fail_if_out_of_time(self):
             return
         for attempt in list(self.attempts.values()):
+            # An earlier timeout in this loop may have ended or replaced the attempt.
             if (
                 attempt.due is not None
                 and attempt.due <= self.now
@@ -467,6 +471,7 @@ class RunMachine(Run):
             self._park()
 
     def _park(self) -> None:
+        # The order is fixed, so that equal waits append no further record.
         waits = tuple(
             sorted(
                 {

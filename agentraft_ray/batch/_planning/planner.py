@@ -338,6 +338,7 @@ class Planner:
                     self._forecaster.note(entries)
                     self._store_forecaster.note(entries)
                     for entry in entries:
+                        # Another driver may have added rows since `_head` was read.
                         if entry.position < self._head.size:
                             await self._classify(entry, is_selected=not is_whole)
                     await self._count_queued_rows()
@@ -643,6 +644,7 @@ class Planner:
         except RunExpired, RunNotFound:
             return False
         except LogCorrupted, ArchiveFileMissing:
+            # An unreadable log may have decisions.
             return True
         decisions = await lineage_decisions(self._logs, state, state.plan, 0)
         decisions += await decisions_of_children(self._logs, state, state.plan)
@@ -788,6 +790,7 @@ class Planner:
                     if new.left_as is not None and old.left_as is None:
                         leaving.append(new)
             changes = [partial(self._apply_edit, *pair) for pair in zip(edits, rows, strict=True)]
+            # The runs are marked first, so that no run can continue after its row has left.
             await self._note_leaving([entry for entry in leaving if entry.has_run])
             written = await _update(
                 self._logs, self._table, list(zip(positions, changes, strict=True)), corrected
@@ -808,6 +811,7 @@ class Planner:
         await asyncio.gather(*(note_leaving(self._logs, root) for root in roots))
 
     def _apply_edit(self, edit: RowEdit, row: InputRow | None, _: Head, entry: Entry) -> Entry:
+        # The selection may no longer hold for a row that has advanced since the plan.
         is_same = (entry.status, entry.generation) == (edit.status, edit.generation)
         entry = self._record_input(entry, row)
         entry = self._queue_rerun(entry, is_selected=edit.is_selected and is_same)
@@ -957,6 +961,7 @@ async def _update(
 
     started = [entry for entry in corrected if entry.has_run]
     unstarted = {entry.position for entry in corrected if not entry.has_run}
+    # The fence precedes the write, so that no run acts on the old input after its correction.
     await asyncio.gather(*map(fence, started))
     written = await table.update_many(changes)
     started += [entry for entry in written if entry.position in unstarted and entry.input_changed]

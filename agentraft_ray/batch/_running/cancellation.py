@@ -51,6 +51,7 @@ async def cancel_rows(context: BatchContext, table: BatchTable, filters: RowFilt
     head = await table.head()
     check_may_run(context.name, head)
     is_whole = all(value is None for value in filters.values())
+    # Without a pause, a driver would go on to read and start further rows.
     if is_whole and (not head.is_read or await table.is_driven(head)):
         await table.change_head(lambda head: pause(head, "manual", "The batch was cancelled."))
     among: list[RowStatus] = ["pending", "running", "waiting", "cancelled"]

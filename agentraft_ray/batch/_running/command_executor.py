@@ -96,6 +96,7 @@ class CommandExecutor:
 
         await send_pending(context.client.logs, context.name)
         if coordinator is not None:
+            # A new batch has no table yet.
             with contextlib.suppress(BatchNotFound):
                 await apply_unchecked(context.client, table, coordinator.compiled)
         planning = self._open_planner(table, command, version, may_stream=True)
@@ -133,6 +134,7 @@ class CommandExecutor:
                     await driver.run(planner.rows(head.salt), input_id=input_id)
                     await warn_about_drift(context.client.logs, table, coordinator.compiled)
             except asyncio.CancelledError:
+                # A failure of this last update must not replace the cancellation.
                 with contextlib.suppress(StoreError, BatchNotFound):
                     await refresh_rows(context.client, table, ["running"])
                 raise
@@ -220,6 +222,7 @@ class CommandExecutor:
                 try:
                     await planner.read(await open_input(head.source, head), is_reference=True)
                 except (InvalidConfig, OSError) as error:
+                    # The stored input is only a reference, and matters only if a row would run.
                     planner.note_unreadable(error)
             yield planner, reader
 

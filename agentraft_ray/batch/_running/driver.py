@@ -282,6 +282,7 @@ class BatchDriver:
         )
         tasks = [asyncio.ensure_future(coroutine) for coroutine in (work, *loops)]
         try:
+            # A deadline for the store would lose the results of the effects in flight.
             with (
                 collecting_rarely(),
                 self._client.store.without_deadline(),
@@ -341,6 +342,7 @@ class BatchDriver:
         """Check the next released rows in rotation, because not every decision sends a notice."""
         if run_ids := list(itertools.islice(self._released, count)):
             waiting = await find_undecided_runs(self._client.store, run_ids)
+            # A notice may have removed a run during the read.
             for run_id in filter(self._released.__contains__, run_ids):
                 position = self._released.pop(run_id)
                 if run_id in waiting:
@@ -502,6 +504,7 @@ class BatchDriver:
                     is_complete = False
                     continue
                 await slots.acquire()
+                # Another task may have begun to follow the row during the wait for a slot.
                 if entry.position in self._rows:
                     slots.release()
                 else:
@@ -542,6 +545,7 @@ class BatchDriver:
         stalled_since = time.monotonic()
         ended = self._head.ended
         while True:
+            # Waiting rows need polling, because other drivers free budget without a notice.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_ADMISSION_POLL_S if self._starts else None):
                     await self._has_changed.wait()
@@ -655,10 +659,12 @@ class BatchDriver:
                 work.entry = await self._table.update(work.entry.position, _mark_resumed)
             if (work.entry.version, work.entry.code) != (self._version.id, self._version.code):
                 await self._note_version(work)
+                # `_note_version` may have queued the row for a new check.
                 await self._apply_request(work)
             if work.entry.status in _ACTIVE:
                 await self._execute(work)
         except _OUTAGES:
+            # An outage of the store concerns the whole batch, and is no error of this row.
             raise
         except AgentRaftError as error:
             if isinstance(error, ArchiveFileMissing):
@@ -702,10 +708,12 @@ class BatchDriver:
         """Follow a run until it ends or cannot continue, and record its waits and its result."""
         entry = work.entry
         coordinator = self._coordinator
+        # An older row is only resumed. If its run has expired, a new start would repeat its work.
         task = work.task if self._may_be_new(entry) else None
 
         def note(wait: RunWait) -> None:
             if waits_only_for_humans(wait.waits):
+                # The wait for a human must not count as the row's latency.
                 self._concurrency.end(entry.position, time.monotonic())
             work.wait = wait
             work.wake()

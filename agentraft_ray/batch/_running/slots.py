@@ -32,6 +32,7 @@ class RowSlots:
         try:
             await granted
         except asyncio.CancelledError:
+            # The slot may have been granted just before the cancellation.
             if not granted.cancelled():
                 self.release()
             raise

@@ -82,6 +82,7 @@ def apply_output_proposed(state: RunState, record: OutputProposed) -> None:
     if not state.check_of(record.step, record.output.digest):
         drop_check(state, record.step)
     if chosen := state.decisions.choice(record.step, record.output.digest):
+        # The command that has chosen this value had only its digest.
         add_decision(state, replace(chosen, output=record.output))
     edit_progress(state, record.step).opened[b""] = state.index
     note_progress(state, record.at)
@@ -190,6 +191,7 @@ def _discard_output(state: RunState, record: AttemptRejected, history: StepHisto
         rewind_journal(state, step, passed=state.node_keys(step))
         outdate_after_rejection(state, step)
     if not record.certificate.is_retryable and (stage := state.escalation(step)):
+        # The number of rejections selects a vote's stage, so this skips to the new voters.
         history.rejections = stage
     else:
         history.rejections += not record.is_free
@@ -282,6 +284,7 @@ def apply_attempt_failed(state: RunState, record: AttemptFailed) -> None:
     edit_progress(state, record.step).questions = {}
     history = state.histories.setdefault(record.step, StepHistory())
     if record.is_abstention or record.cause == FailureCause.NO_MAJORITY.value:
+        # This counts as a rejection, because only rejections advance a vote to its next stage.
         history.rejections += 1
         unusable = state.poll(record.step).calls_of_unusable(record.attempt)
         history.add_rejected_calls(unusable, state.context_digest(record.step))

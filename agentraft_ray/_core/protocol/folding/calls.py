@@ -32,6 +32,7 @@ def apply_call_recorded(state: RunState, record: CallRecorded) -> None:
     is_effect = record.kind in ("effect", "run")
     is_copied = record.is_inherited or state.is_copied()
     is_late_result = is_effect and stage in EFFECT_END_STAGES and not record.is_delivered
+    # A late result belongs to an attempt that has ended, and a copied record to another run.
     if not is_copied and not is_late_result:
         check_attempt(state, step, record.lineage, record.attempt)
     for payload in record.payloads:
@@ -160,6 +161,7 @@ def _build_effect(state: RunState, record: CallRecorded) -> Effect:
     child = record.child
     first_at = record.first_at or record.at - record.seconds
     if (earlier := state.effects.get(record.id)) is not None:
+        # An idempotency key ages from its first use, so a repetition keeps that time.
         first_at = min(first_at, earlier.first_at)
     if child:
         name = child.name

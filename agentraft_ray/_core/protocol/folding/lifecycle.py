@@ -96,11 +96,13 @@ def apply_owner_claimed(state: RunState, record: OwnerClaimed) -> None:
         release_restarted_steps(state)
         state.in_flight = FREE
     elif state.parked is not None:
+        # The previous owner had recorded a wait, so this claim follows no crash during work.
         state.claims = 1
     elif not state.is_before_last_chance:
         state.claims += 1
     unpark(state, record.at)
     state.resumed_at = 0.0
+    # The previous owner's executions may have spent their reserves, so those stay charged.
     state.reservations.clear()
 
 

@@ -133,6 +133,7 @@ def _is_proposed(state: RunState, certificate: Certificate) -> bool:
 
 def check_payload(state: RunState, payload: Payload, expected: bytes) -> None:
     """Check that a payload has the expected digest, and that its bytes match it."""
+    # `create_payload` has just hashed `hashed_payload`, so those bytes are not hashed again.
     if (
         payload is not state.hashed_payload
         and payload.data is not None

@@ -150,6 +150,7 @@ def spent_cost(run: Run) -> Cost:
 
 def shortfall(budget: BudgetSpec, used: Cost, needed: Cost) -> tuple[str, float] | None:
     """Return (resource, limit) if `used` exhausts a budget or leaves less than `needed`."""
+    # An execution needs at least one token, even if the budget reserves none.
     if budget.tokens is not None and used.tokens + max(1, needed.tokens) > budget.tokens:
         return "tokens", budget.tokens
     # An unknown price could be arbitrarily high, so it exhausts the dollar budget.

@@ -237,12 +237,14 @@ def on_step_called(run: Run, attempt: Attempt, message: StepCalled) -> None:
     attempt.cost = attempt.cost + cost
     replies = []
     for request in message.requests:
+        # A run that is about to fail starts nothing new, but still logs its finished calls.
         if exhausted is not None and isinstance(request, StartEffect | StartChild | AskQuestion):
             continue
         event, reply = _decide(run, attempt, call, request)
         replies.append(reply)
         if event is not None:
             _record_live(run, attempt, call, event, cost)
+            # The message's cost is charged only once, with its first record.
             cost = FREE
     if cost is not FREE:
         _report_cost(run, attempt, attempt.calls[call], cost)
@@ -268,6 +270,7 @@ def _decide(
         case StartEffect(event, position):
             guarded_path = None if event.check is None else event.path
             status = effect_status(run, step, call, FindEffect(event.id, guarded_path))
+            # The step's checks are outdated if the effect has a newer record than the step saw.
             may_start = status.position == position and not status.is_running
             return event if may_start else None, may_start
         case ConfirmEffect(event, position):
@@ -432,6 +435,7 @@ def called_late(run: Run, event: StepCalled) -> None:
             and effect.call == event.call.number
             and logged.stage in EFFECT_END_STAGES
         ):
+            # The record is free, because the machine has added the message's cost to `run.late`.
             _record(
                 run,
                 effect.step,

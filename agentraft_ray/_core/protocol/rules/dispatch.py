@@ -69,6 +69,7 @@ def open_attempt(run: Run, step: int) -> None:
         attempt.waits_for = Wait(
             "approval", run.plan.name(step), why, cause="rejected", culprit=state.culprit(step)
         )
+    # A recalled output waits for a verdict or a human, which needs no retry.
     elif state.is_exhausted(step) and not state.step_progress(step).is_recalled:
         _fail_exhausted(run, step)
     elif proposal := state.step_progress(step).proposal:
@@ -124,6 +125,7 @@ def _start_backoff(run: Run, attempt: Attempt, history: StepHistory) -> bool:
         return False
     if history.outage is not None and outage.spread_retry(run, attempt, history, history.outage):
         return True
+    # The exponent is capped, because the power would overflow after many tries.
     delay = min(run.policies.max_delay_s, run.policies.base_delay_s * 2.0 ** min(tries - 1, 62))
     failed_at = min(history.failed_at, run.now)  # A previous owner's clock may have been ahead.
     due = failed_at + delay * (0.5 + 0.5 * run.jitter(attempt)) if delay else 0.0
@@ -280,6 +282,7 @@ def on_step_asked(run: Run, attempt: Attempt, event: StepAsked) -> None:
     A suspension is neither a failure nor a separate attempt.
     """
     sample = run.close_call(attempt, event.call.number)
+    # A suspension has no record of its own that could include the cost.
     run.late = run.late + event.cost
     # The other samples of a vote would ask the same question about an omitted effect.
     others = tuple((attempt.step, attempt.number, other) for other in attempt.calls.values())
@@ -619,6 +622,7 @@ def _on_harmless_outage(run: Run, attempt: Attempt, sample: int, event: StepRais
 def on_worker_lost(run: Run, attempt: Attempt, event: WorkerLost) -> None:
     sample = run.close_call(attempt, event.call.number)
     run.lost += run.in_flight.get(event.call.number, FREE)
+    # A lost worker cannot report the end of its effects, so the run does not wait for them.
     run.running_effects = {
         name: effect
         for name, effect in run.running_effects.items()
@@ -666,6 +670,7 @@ def fail_attempt(
             )
         )
     run.close(attempt, "released" if _is_disagreement(run, attempt, cause) else "error")
+    # `forget_after_failure` reads the previous failure, so it must precede the new record.
     if service_outage is None:
         calls.forget_after_failure(run, attempt, cause, message, causes)
     else:

@@ -60,6 +60,7 @@ def spread_retry(run: Run, attempt: Attempt, history: StepHistory, outage: Outag
     """
     retry = max(0, history.errors - 1)
     delay_s = _with_jitter(run, attempt, _RETRIES_AFTER_S[min(retry, len(_RETRIES_AFTER_S) - 1)])
+    # A previous owner's clock may have been ahead.
     failed_at = min(history.failed_at, run.now)
     due = failed_at + max(delay_s, outage.retry_after_s or 0.0)
     if due <= run.now:
@@ -77,6 +78,7 @@ def wait_until(run: Run, attempt: Attempt, due: float, *, is_known: bool = False
     limit_s = run.policies.outage_timeout_s
     assert outage is not None
     has_answered = is_known or outage.has_answered or run.state.has_answered
+    # A human must usually fix an exhausted quota, so it also gets the short limit.
     if not has_answered or outage.kind is FaultKind.QUOTA:
         limit_s = min(limit_s, _UNKNOWN_SERVICE_TIMEOUT_S)
     attempt.phase = Phase.OUTAGE

@@ -223,6 +223,7 @@ class Run:
 
     def finish(self, outcome: str, error: ErrorInfo | None) -> None:
         """End the run and all its work in progress."""
+        # The record is built after the stop, because stopping changes `late` and `now`.
         self.stop_work(lambda: self.persist(RunFinished(outcome, error, self.late, self.now)))
 
     def fail(self, step: int, kind: str, message: str, **fields: Any) -> None:
@@ -262,6 +263,7 @@ class Run:
             ]
             # A command that was never sent is dropped instead of cancelled. It must not be sent
             # after the append that closed its attempt.
+            # A request for a permit is not cancelled, because the machine releases a late grant.
             if len(self._commands) == waiting and attempt.phase not in PERMIT_PHASES:
                 self._commands.append(CancelAttempt(call))
         attempt.calls.clear()
@@ -279,6 +281,7 @@ class Run:
         attempt = self.attempts[step] = Attempt(
             step, self.plan.step(step), history.rollback_count, history.attempt
         )
+        # An attempt that continues after a crash or a stop already has costs in the log.
         attempt.cost = attempt.booked = self.state.step_progress(step).booked
         return attempt
 
@@ -332,5 +335,6 @@ class Run:
 
     def jitter(self, attempt: Attempt) -> float:
         """Return a number between 0 and 1 that is derived from a hash of the attempt's id."""
+        # A hash replaces randomness, so that the same events always lead to the same records.
         name = self.attempt_id(attempt.step, attempt.rollback_count, attempt.number)
         return hashlib.sha256(name.encode()).digest()[0] / 255.0

@@ -37,6 +37,7 @@ def stop(run: Run, leader: Attempt, step: int, listed: Collection[bytes] = ()) -
     """
     state = run.state
     steps = set(run.state.with_dependents(step))
+    # The phase is set first, so that `end_attempts` spares the leader.
     leader.phase = Phase.STOPPING
     end_attempts(run)
     children = tuple(

@@ -101,6 +101,7 @@ def verify(run: Run, attempt: Attempt) -> None:
     before = state.rejected_before(step, output, attempt.sample)
     standing = [rejection for rejection in before if rejection.recheck != "always"]
     if standing:
+        # A rejection from memory only quotes an earlier verdict, so the original is rebuilt.
         verdict = _rebuild_rejection(
             [rejection for rejection in standing if rejection.certificate.verifier != MEMORY][-1]
         )
@@ -234,6 +235,7 @@ def on_keys_compared(run: Run, attempt: Attempt, event: KeysReturned) -> None:
     seen = state.decisions.covering(
         step, subject, state.effects_digest(step), {new, *poll.outputs}, event.keys
     )
+    # `request_pick` marks a vote without a winner with the sample -1.
     is_disputed = attempt.sample < 0 and new in poll.outputs
     if is_disputed:
         if seen is None:
@@ -339,6 +341,7 @@ def _follow_verdict(
             else:
                 commit(run, attempt, certificate)
         case _ if target.problem:
+            # An invalid name in a blame is the verifier's error, so the step uses no retry.
             why = f"{target.problem} The finding was: {result.reasoning or result.hint}"
             fault = VerificationResult.fault(why, verifier=result.verifier, skipped=result.skipped)
             on_verifier_failed(run, attempt, replace(fault, findings=(finding_id(fault),)))
@@ -651,9 +654,11 @@ def reject(
         _blame_earlier_node(run, attempt, result)
         return
     certificate = _certify_attempt(run, attempt, result, remarks=False)
+    # A graded task keeps its first output, which is the baseline for the effect of retries.
     is_first_reply = attempt.step == run.plan.size - 1 and run.state.impact.baseline is None
     if run.policies.keep_rejected or (is_first_reply and run.state.task.is_graded):
         run.keep(attempt.payload)
+    # An accuser uses no retry and is no failure for its breaker, because its output may be right.
     is_free = is_free or target.is_due or _is_free(run, attempt)
     if target.step < 0 and _may_revise(run, attempt, result, is_free=is_free):
         causes = _find_last_model_call(run, attempt)
@@ -855,6 +860,7 @@ def on_verifier_failed(run: Run, attempt: Attempt, fault: VerificationResult) ->
             stop_retrying_verifier(run, attempt)
         return
     attempt.faults += 1
+    # `verify_again` checks the budget against the log, which must therefore have the cost so far.
     if run.policies.budget is not None:
         _keep_output(run, attempt)
     requested_delay_s = None if failure is None else failure.retry_after_s
@@ -870,6 +876,7 @@ def on_verifier_failed(run: Run, attempt: Attempt, fault: VerificationResult) ->
         attempt.phase = Phase.FAULTED
         attempt.due = run.now + delay_s
         return
+    # A verifier's fault says nothing about the step, so the breaker counts no failure.
     run.release(attempt, "released")
     if is_about_output:
         pass_to_human(run, attempt, shown)

@@ -213,6 +213,7 @@ class Accounting:
     async def finish(self) -> None:
         """Ask about the effects that a step has returned without, and give them up."""
         await self._history.prepare_to_return()
+        # A question covers only one unknown outcome, or a limited number of other effects.
         while await self._ask():
             pass
         await self._history.drop_unrequested()
@@ -270,6 +271,7 @@ class Accounting:
                 history.excuse(known)
             else:
                 found[known] = standing
+        # The step may have requested some of these effects during the reads above.
         found = {
             known: effect for known, effect in found.items() if not history.has_requested(known.id)
         }
@@ -463,6 +465,7 @@ class Accounting:
                 position=max(known.position for known in dropped) + 1,
             )
             await execution.use_logs(stop)
+        # A child may have acted until its stop, so its effects are read again.
         for known in dropped:
             catalog.forget(known)
             await catalog.effects_of(known)

@@ -142,6 +142,7 @@ def _fields_of(value: Any) -> tuple[dict[str, Any], dict[str, Any]] | None:
         values = dict(value)
     else:
         return None
+    # Other factories are not called, because they can return another value each time.
     return values, {
         name: field.default_factory() if field.default_factory in (list, dict) else field.default
         for name, field in declared.items()

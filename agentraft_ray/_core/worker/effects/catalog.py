@@ -158,6 +158,7 @@ class EffectCatalog:
             if isinstance(error, RunNotFound) and record.stage == "began":
                 self.unfinished[record.id] = record.name  # It may still be created.
                 return []
+            # Without its log, the child itself stands for its effects.
             return [child] if record.has_acted else []
         if state.finished is None:
             self.unfinished[record.id] = record.name

@@ -300,6 +300,7 @@ class ChildCall(StepCall):
             status: ChildStatus = await execution.request(StartChild(self.event("began")))
             if not status.is_taken:
                 break
+            # Another open step holds this child.
             await execution.wait_for_others(self.scope, POLL_S, is_ours=False)
             await history.refresh()
         if is_final:
@@ -455,6 +456,7 @@ class ChildCall(StepCall):
         hint = self._child.feedback(earlier).hint
         if revision.keeps_hint and not hint and earlier.child:
             info = replace(info, feedback=earlier.child.feedback)
+        # The id is derived from the revision, so that a replay after a crash finds the same fork.
         parts = earlier.name.encode(), ascii(info).encode(), self._child.key
         run_id = child_id(ctx.keys_of or ctx.run_id, *parts)
         # Other steps may not start the grandchildren in which humans have decided.

@@ -54,6 +54,7 @@ class EntityLease:
             try:
                 keys, is_named = declared.guard.lease_keys(declared.name, effect.arguments)
             except InvalidConfig as error:
+                # A shadow guard and an evaluation need no lease, so they ignore the error.
                 if is_leased:
                     execution.reject(NonRetryableError(str(error)))
             else:
@@ -81,11 +82,13 @@ class EntityLease:
             return LeaseReply(is_granted=True, is_unchanged=True)
         request = replace(self._request, is_retry=is_retry)
         held_earlier = self._may_hold
+        # This is set before the request, because a cancelled caller never sees the grant.
         self._may_hold = True
         reply = await self._acquire(request)
         if not reply.is_granted and reply.is_busy:
             reply = await self._queue(replace(request, operation="queue"))
         if not reply.is_granted:
+            # Without a holder, the request has failed or the attempt is over.
             if reply.holder is None:
                 await self._execution.stop()
             self._may_hold = held_earlier  # A needless release would wake all waiting runs.
@@ -99,6 +102,7 @@ class EntityLease:
     async def end(self, operation: LeaseOperation) -> None:
         """Release or keep the leases, and wait until that is stored."""
         if self.keys and (self._may_hold or operation == "resolve"):
+            # A release that overtakes the request would leave the leases held.
             if self._acquiring is not None and not self._acquiring.done():
                 await asyncio.wait([self._acquiring])
             await self._send(replace(self._request, operation=operation))

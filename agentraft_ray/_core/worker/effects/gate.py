@@ -83,6 +83,7 @@ class Gate:
             f"step {execution.host.ctx.step_name!r} had more than {limit} blocked or refused "
             f"calls, most recently of {event.check.tool!r}. See result.blocked for the reasons."
         )
+        # The call is recorded first, so that `result.blocked` lists it.
         await execution.request(event)
         await execution.abort_with(NonRetryableError(message))
 

@@ -132,6 +132,7 @@ class EffectIds:
         for effect_id, caller in list(self._callers.items()):
             if caller.startswith(path):
                 self._callers.pop(effect_id, None)
+                # An earlier ordinal may now be free, so the lower bounds no longer hold.
                 self._first_free.clear()
 
     def release_retried(self, scope: Scope, failed: Sequence[bytes]) -> None:

@@ -65,6 +65,7 @@ def classify_failure(
         writes: The function's write requests.
         may_repeat: Whether the function is safe to repeat if its requests have changed nothing.
     """
+    # A write that may have succeeded outweighs the refusal of any other request.
     if writes.may_have_succeeded:
         return Failure("unknown", outage)
     if isinstance(error, ToolReport) and error.text() is None:  # The tool has paused for a human.

@@ -32,6 +32,7 @@ class TaskWait:
         self.reports: set[_Report] = set()
         self._has_result_read = self._was_awaited = False
         task.add_done_callback(self._note_end)
+        # These methods are wrapped, because asyncio reports neither a read nor a later wait.
         task.result = self._read
         task.add_done_callback = self._add_callback
 

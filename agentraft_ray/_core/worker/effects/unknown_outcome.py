@@ -47,6 +47,7 @@ async def ask_for_outcome(
     question = _build_question(effect)
     if result is not None:
         question = replace(question, result_id=result[0], result=result[1])
+    # From now on, no call repeats the effect with its key, because the human may act on the answer.
     history.asked.add(question_id)
     text = await wait_for_answer(execution, scope, question_id, question)
     await history.refresh()
