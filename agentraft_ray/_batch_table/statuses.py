@@ -36,7 +36,7 @@ RowOutcome = Literal[
     "cancelled_after_effect",
     "unfinished",
 ]
-"""The result of verification for a row's latest run. See docs/how-to/batches.md."""
+"""The result of verification for a row's latest run. See docs/reference/batch-rules.md."""
 
 ROW_STATUSES: tuple[RowStatus, ...] = get_args(RowStatus)
 ROW_OUTCOMES: tuple[RowOutcome, ...] = get_args(RowOutcome)

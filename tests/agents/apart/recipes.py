@@ -1,4 +1,4 @@
-"""The shop's agent in each framework, as docs/how-to/agents.md describes it.
+"""The shop's agent in each framework, as the docstring of `recorded` describes it.
 
 Each recipe imports its own framework, because most of them are installed only in .venv-agents.
 """

@@ -60,7 +60,7 @@ def unknown_words(arguments: str) -> list[str]:
 def test_documented_commands_exist() -> None:
     errors = [
         (page_id(page), arguments, unknown)
-        for page in PAGES
+        for page in [*PAGES, ROOT / "cluster/deploy/README.md"]
         for arguments in commands_of(page)
         if (unknown := unknown_words(arguments))
     ]
