@@ -120,6 +120,17 @@ def fields(*names: str, **keys: Key | None) -> Key:
     A field that is not compared comes from the sample that is closest to the merged record, and no
     vote confirms it. If a field's key returns None, the field is compared as it is written.
 
+    By default, a `Literal`, an enum and a whole output that is text are compared exactly. Null
+    equals blank text, an empty list and an omitted field. A list of records is compared row by row,
+    and any other list as one field. Symbols keep their case, so `5 mW` is not `5 MW`.
+
+    A symbol has up to five letters in mixed case, such as `kWh`. One or two letters are a symbol
+    too if they follow a number, or if the text has no longer word. `keys.text` ignores all case.
+
+    Disputed fields make the next stage vote on all fields again, and only the last stage counts. A
+    batch pauses if most rows dispute one text field. No error bound covers a field that is not
+    compared.
+
     Args:
         *names: Fields that must be exactly equal. If there are any, only the fields in `names` and
             `keys` are compared, and an output that lacks one of them is unusable.
@@ -180,6 +191,8 @@ def sql_rows(
     The names and order of columns are ignored, and floats are rounded to 12 significant digits.
     Repeated rows count. A query that is invalid, writes or exceeds a limit is unusable. A database
     that cannot be read fails the run.
+
+    Two queries that return no rows agree.
 
     Args:
         database: The path of the database on each worker, or a function of the task to that path.

@@ -78,6 +78,20 @@ class Budget:
     which applies to each run separately. Tokens and dollars can exceed their limits only by the
     amount that the attempts in flight spend beyond `reserve`.
 
+    Each model call reserves the estimated cost of its prompt and its output limit, or of 1,024
+    output tokens if it sets no limit.
+
+    - If the remaining budget does not cover the prompt, the run fails with `BudgetExhausted`. Step
+      code cannot catch this. A call inside a running effect is charged, but never stopped.
+    - If calls in flight have reserved the rest of the budget, the call waits for them. The total
+      can therefore exceed the budget by one response, plus the error of the estimates.
+    - A blocking client in an `async def` step cannot wait. It stops when its own step has spent the
+      budget, and fails the step if a rate limit applies to it.
+
+    Costs that you report with `ctx.spend` are known only afterwards. With `Budget(reserve=)`, an
+    attempt starts only if that amount is left. A budget in dollars also needs a reserve if a price
+    is unknown.
+
     Attributes:
         attempts: The maximum number of attempts, summed over all steps.
         tokens: The maximum number of tokens used by steps and verifiers.
@@ -242,6 +256,18 @@ def policy_of(limits: Limits) -> Limits:
 @dataclass(frozen=True, kw_only=True)
 class RateLimit:
     """A limit that all runs of a process or cluster share, given as `wrap(rate_limits=)`.
+
+    A limit for a provider covers all calls through that provider's client, including calls to
+    gateways. A limit for a model covers its dated versions.
+
+    A call waits for every limit that it matches. The wait does not count toward the step's timeout.
+    The rows of a batch wait behind all other runs.
+
+    - A limit adds input and output tokens. Anthropic limits them separately, Gemini limits only the
+      input, and Bedrock counts each output token of some models several times. Choose your limit
+      accordingly.
+    - Retries inside the providers' SDKs count as requests. For a client with its own transport,
+      disable its retries.
 
     Attributes:
         requests_per_minute: The maximum number of requests in any 60 seconds. They are spaced

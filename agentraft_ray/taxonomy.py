@@ -238,6 +238,18 @@ FREE = Cost()
 class CostView:
     """A cost in results, traces, batches, reports and all JSON output. Views can be added with `+`.
 
+    `result.cost` includes failed attempts, verdicts and child runs, but no fees that a response
+    does not report. A call without reported usage, such as a stream without `include_usage`, is
+    estimated, and a batch's status says so. A lost call counts as its prompt and at most 1,024
+    output tokens. A judge's reply without usage has an unknown price.
+
+    After a killed process, the total can differ from the bill. It omits the verdicts in progress,
+    and without a budget the calls of about the last second. With a budget, a step logs an estimate
+    before each call, which the provider may never have received.
+
+    If AgentRaft cannot read the usage of a request, such as a Gemini interaction with
+    `background=True`, the run's cost in dollars is unknown, and a warning names the operation.
+
     Attributes:
         tokens: The number of model tokens.
         usd: The cost in US dollars, or None if the price of any part is unknown.

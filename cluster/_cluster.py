@@ -70,6 +70,11 @@ class Cluster:
     To continue those runs, call `resume_all` on another cluster with the same store. A named
     deployment runs until `shutdown`, or until Ray stops.
 
+    Once a deployment has four coordinators, `batch.run` starts four more processes that drive its
+    rows, and shares `max_concurrency` among them. Your program then only reads the input. This
+    happens after 1,024 rows, if at least 128 rows may be in progress. With `on_event`, or inside an
+    OpenTelemetry span, your program drives all rows.
+
     Examples:
         >>> from agentraft_ray import Step, Task, wrap
         >>> from agentraft_ray.cluster import Cluster

@@ -80,6 +80,8 @@ class Fleet:
         The shadow version verifies outputs after the live version has decided. Runs never wait for
         it, and `status` compares the two versions.
 
+        A shadow needs room beside the live version, and its cost is not charged to the runs.
+
         Args:
             name: The name of a deployed verifier.
             verifier: The candidate version.
@@ -105,6 +107,12 @@ class Fleet:
 
         The old version stays live until the new one has as many replicas, or needs its GPUs.
         Servers that only the old version used then finish their requests and are stopped.
+
+        The steps of one run may be verified by different versions, and each certificate names its
+        version. To return to an earlier version, deploy it again.
+
+        A certified threshold covers one version, so its step's outputs wait for a human after a
+        promotion.
 
         Args:
             name: The name of a deployed verifier.

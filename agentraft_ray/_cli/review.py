@@ -482,6 +482,13 @@ async def export(
 async def import_file(client: Client, printer: Printer, file: Path, by: str) -> list[str]:
     """Apply the decisions in an exported file.
 
+    Put one of a row's `choices` in the column `decision`, any corrected value in `value`, and the
+    reason in `note`. If any row is invalid, nothing is imported. A decision is reported as `late`,
+    and has no effect, if its item no longer waits. The file is not encrypted.
+
+    You may save the sheet with any separator, or as a workbook. An `output` that the spreadsheet
+    has only retyped, such as `TRUE` for `true`, is no edit.
+
     \b
     Examples:
       agentraft review import items.csv

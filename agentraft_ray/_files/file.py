@@ -73,6 +73,34 @@ class File:
     Examples:
         >>> File(b"Total: 12.50").media_type
         'text/plain'
+
+    Notes:
+        A model receives a file in this form:
+
+        - A PDF stays a PDF at OpenAI, Anthropic, Gemini, and for Claude and Nova on Bedrock. Other
+          models, other base URLs and agents receive page images.
+        - An image is turned upright, and shrinks to fit the request, but not below 1,500 pixels.
+        - A saved mail (`.eml`) becomes its main headers, text, attachments and forwarded mail.
+        - A data URL or base64 media in text becomes the decoded file. In HTML, Markdown or source
+          code, or as an image of up to 8 KiB in JSON or YAML, it becomes a marker such as
+          `<image/png file>`.
+
+        For a typed reply or a verdict, Claude on Bedrock receives up to 20 pages per request as
+        images, because a PDF excludes structured output there. For a longer PDF, only the prompt
+        states the reply's form.
+
+        The HTML of a mail becomes text, including text that a style hides. Remote images are not
+        loaded. Each frame of an animation counts as a page, and an annotation without an appearance
+        or a font may be blank.
+
+        A PDF portfolio, or a page whose font is not installed, cannot be shown. An agent's tool
+        must not return a `File`, and an HTTP request, a model's reply and a reviewer's edit cannot
+        create one. If a placeholder holds only the path or URL of a binary document that the prompt
+        lacks, its row fails. Convert such a column with `table["path"].map(File,
+        na_action="ignore")`.
+
+        A batch over a folder skips hidden files. If the folder also holds tables, pass a glob.
+        After you move the folder, run the batch under the same name with the new path.
     """
 
     _pages: range | None = None

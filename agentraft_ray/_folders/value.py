@@ -68,6 +68,10 @@ class Folder:
         InvalidConfig: `path` is not a directory, or an option is invalid.
         InvalidFile: The directory exceeds a limit, cannot be read, or has a link that leaves it.
         FileUnavailable: `keep_in` cannot be written.
+
+    Notes:
+        An HTTP request cannot contain a `Folder`. To serve such a pipeline, let its first step
+        return the `Folder` of a directory that your code chooses.
     """
 
     _base: Base

@@ -166,6 +166,55 @@ def llm(
     Raises:
         InvalidConfig: An argument is invalid, or the templates have no placeholder or use the
             syntax of another template language, such as Jinja's statements.
+
+    Notes:
+        For an Azure deployment, use `openai:NAME`, `api_key`, and a `base_url` that ends in
+        `/openai/deployments/NAME?api-version=...`.
+
+        If a gateway closes silent connections, pass `options={"stream": True}` to `llm` or
+        `LLMVerifier`, or `--stream`. The step still receives one whole reply. This option makes no
+        row stale, and `vllm:` models reject it. If a server rejects `stream_options`, the cost may
+        be estimated.
+
+        With `candidates`, a retry pays for all of its samples, and a longer search gets more wrong
+        results past a weak check. Any difference makes a reply new, so remove the fields that
+        nothing reads.
+
+        The prompt cache is used on Claude, on Nova, and on GPT-5.6 and later. Gemini and earlier
+        OpenAI models cache by themselves. A write costs a quarter more than plain input.
+
+        When two recent requests have had the same start of at least 2,000 characters, the next
+        request marks it for the cache. The start may be a system prompt, a template, a column or a
+        PDF, and its text never changes. Other requests wait up to five seconds for that write,
+        which does not count towards a step's timeout. Marks do not count for a step's version or
+        its error bound.
+
+        - Text that is sent once or twice is never written. Text that is sent exactly three times
+          costs 8 % more.
+        - Different models, output types and processes of a cluster learn separately.
+        - A judge caches the step's templates, but not the text of a prompt function or of a prompt
+          that a step function calls.
+        - A name that hides the model, such as an ARN on Bedrock or an alias behind `anthropic:`,
+          gets marks. Other models behind `openai:` get none. If a gateway rejects the marks, the
+          process stops sending them.
+        - If your `options=` have `cache_control`, `cachePoint` or `prompt_cache_options`, AgentRaft
+          adds no marks. To turn caching off, pass `{"cache_control": None}` for Anthropic, or
+          `{"prompt_cache_options": {"mode": "explicit"}}` for OpenAI.
+        - In your own `Price`, set `cached_input`. Otherwise, reads are booked at the full price.
+
+        For the flex tier, Bedrock takes `{"serviceTier": {"type": "flex"}}`, but not for Claude.
+        The cost follows the tier that the reply reports, but your own `Price` applies to every
+        tier.
+
+        If a server rejects a request, `llm` and judges try once with the system prompt in the
+        user's message, because some chat templates have no system role.
+
+        After a content filter of OpenAI, Azure, DeepSeek or Alibaba, the other models of a list or
+        vote may still answer. They also may after Gemini's `PROHIBITED_CONTENT`, its `SAFETY`
+        without safety settings, or a gateway's error with unknown wording. The step fails after any
+        other block by Gemini, Azure's custom blocklists and optional filters, a Bedrock guardrail,
+        Portkey's status 446, or LiteLLM's guardrails and policies. Azure does not report a changed
+        threshold of a default filter.
     """
     if max_tokens is not None and (type(max_tokens) is not int or max_tokens < 1):
         raise InvalidConfig(f"max_tokens must be a positive integer, got {max_tokens!r}.")

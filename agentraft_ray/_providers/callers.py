@@ -17,6 +17,9 @@ def allow_incomplete() -> AbstractContextManager[None]:
 
     By default, a response that is cut off, filtered or refused rejects the step's attempt. Use this
     around calls whose stop reason your code handles, or that set a small token limit on purpose.
+
+    A response without a stop reason is incomplete too. OpenAI's background responses are not
+    checked.
     """
     return assigned(is_incomplete_allowed, True)
 

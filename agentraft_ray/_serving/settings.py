@@ -76,6 +76,16 @@ Input = str | list[int] | LabelRequest
 class Scaling(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The autoscaling settings for a model's replicas on a cluster.
 
+    A batch adds rows until your replicas deliver nearly their full throughput, which makes other
+    users of the model wait several times as long. To leave them room, set the batch's
+    `max_concurrency` to the number of replicas times the load that gives an acceptable latency,
+    divided by the parallel requests of one row. A very large fleet needs more than the default
+    ceiling of 4,000 rows.
+
+    Give your GPU nodes the Ray label `agentraft.io/gpu-only=true` (`ray start --labels`). Workers
+    that request no particular resource then stay off them, so the autoscaler can remove a node as
+    soon as its models have stopped.
+
     Attributes:
         min_replicas: The number of replicas without load. By default, a deployed verifier keeps
             one, and any other model releases its GPUs after the cluster's `group_idle_s`.

@@ -110,6 +110,9 @@ def openai_agents(
     input guardrail and an exceeded `max_turns` fail the step without a retry. Each execution
     connects the MCP servers that are not connected, and closes them when it ends.
 
+    `ctx.usage` omits the sub-agents of replayed tools, and tracing reports replayed calls again. An
+    MCP server's `max_retry_attempts` never repeats an effect that may have happened.
+
     Args:
         agent: The starting agent. It is not modified.
         prompt: Builds the input from the step's context: a string, a list of strings and `File`

@@ -115,6 +115,20 @@ def pydantic_ai[DepsT](
     Model calls and tool calls are replayed after an interruption. A human is asked for approvals
     and for the results of external tools. An exceeded usage limit fails the step without a retry.
 
+    These rules are specific to PydanticAI:
+
+    - The agent's own `HandleDeferredToolCalls` decides first. A human decides the remaining
+      approvals, and supplies the results of external tools.
+    - A tool that calls `ctx.enqueue`, `ctx.load_capability` or `ctx.submit_output` fails the step
+      unless it is stateful.
+    - `ctx.usage` and `usage_limits` omit the sub-agents of replayed tools. The run's cost includes
+      them.
+    - Without `sub_agents`, a sub-agent's effect that is declared only by name fails the step.
+    - In a vote, the voter may belong to another provider than the agent's model.
+
+    With Anthropic's structured output, PydanticAI and LangChain turn a `dict[str, int]` field into
+    a schema that allows only an empty object. AgentRaft does not detect this.
+
     Args:
         agent: The agent. It is not modified.
         prompt: A function that builds the user prompt. The default has the task's goal, inputs and

@@ -56,6 +56,10 @@ def run_command(
     Raises:
         NonRetryableError: The sandbox cannot run, or the program or a named path is missing. In an
             agent's tool, a missing program gives the exit code 127 instead.
+
+    Notes:
+        With `sandbox=False`, the step's cost is unknown too, except in an agent's tool. For a
+        command that uses no model, call `ctx.spend(usd=0)` in the same function.
     """
     words = checked_command(command)
     access = Access.checked(env=env, read=read, write=write, network=network, sandbox=sandbox)

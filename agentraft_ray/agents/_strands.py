@@ -96,6 +96,17 @@ def strands(
     agents. Interrupts become questions to a human. An exhausted limit and a hook that cancels the
     request fail the step without a retry.
 
+    These rules are specific to Strands:
+
+    - The tools of `as_tool()` agents are replayed. For an agent that a tool creates, only model
+      calls and functions with `@guard.effect` are.
+    - A tool call that raises an interrupt becomes an effect.
+    - If `stateful=` is missing or empty, a tool that changes `agent.state`, the system prompt or
+      the tools fails the step.
+    - A `Graph` or `Swarm` as the step, `session_manager`, `memory_manager`, `background_tasks` and
+      `checkpointing` are rejected.
+    - Strands 1.72 does not accept release 2.4 of `mcp`.
+
     Args:
         make_agent: A function that returns a new `Agent`. It takes the step context or no argument,
             and runs in a thread each time the step starts.

@@ -811,6 +811,13 @@ class Client(DecisionVerbs):
 
         This reads the first record of every run. If the call is interrupted, repeat it.
 
+        An erased row keeps its cost and a salted digest of its id. A digest of a locked entity
+        remains until you release it, and a row that trained a verifier keeps a digest of its
+        content. The report lists the copies that remain, such as the parent of an erased child run,
+        the original of a collected row, and an evaluation of an input file. Expired data can remain
+        in the embedded store's files, so `agentraft erase --yes` rewrites them even if it finds no
+        target.
+
         Args:
             run_id: A run, which is erased with its origin, forks, children and batch row.
             batch: The name of a batch.

@@ -228,6 +228,13 @@ class Guard:
     `effect`, and each rule with `before`. Wherever a step or its agent calls the function, the call
     is checked first, runs once, and is listed in the run's result.
 
+    An agent receives a block as the tool's error, with the hint, and uses none of the step's
+    retries. Code receives `ActionBlocked`. If that error leaves the step, the attempt is rejected.
+    A step fails after more than 10 calls that a rule has blocked or a human has refused.
+
+    Changing a rule does not change the pipeline's fingerprint, and applies to the effects that have
+    not started yet.
+
     Examples:
         >>> from agentraft_ray import Guard, Step, Task, wrap
         >>> guard = Guard()
@@ -400,6 +407,21 @@ class Guard:
         Raises:
             InvalidConfig: `function` is not a plain function or method, or is already declared, or
                 another function of this guard has the same name, or `entity` names no parameter.
+
+        Notes:
+            An entity is identified only by its value, so order 17 and customer 17 share a lease,
+            which can only delay an effect. Nested effects that lease entities in opposite orders
+            fail after five minutes, so list all entities on the outer effect. Shadow guards take no
+            leases.
+
+            Runs that wait for a locked entity continue when a human answers the question about its
+            effect or confirms an enclosing effect, when a keyed retry succeeds, or after
+            `Coordinator.release`. `EffectNotPerformed` locks no entity. The guarded effects of a
+            step run one at a time.
+
+            A keyed effect that has started is checked again if another effect has leased its entity
+            in the meantime. If a rule then blocks it, a human is asked. An effect without a key is
+            checked again if a human says that it did not happen.
         """
         if function is ...:
             return partial(

@@ -75,6 +75,20 @@ class Vote:
     A vote does not detect a mistake that the voters share. The step may have effects only if this
     and all later stages have one voter each.
 
+    These rules apply to the stages:
+
+    - If several outputs win together, the output of the earlier voter is verified and committed.
+    - A voter receives the hint of a rejection only if it was in the previous stage too. So
+      `[["mini"], ["mini"], ["large"]]` has one retry with a hint. `max_retries` does not apply.
+    - A stage ends as soon as it cannot succeed. A unanimous stage starts with two voters. It calls
+      further voters only if these agree, or if the output is a record. Put the cheapest voters
+      first.
+    - A voter that raises an error or exceeds the step's timeout casts no vote. If the vote ends
+      without a winner, the reason names that voter and its error. During an outage, the run waits.
+    - If a server answers two voters of a stage with one model, as a local server may, the second
+      casts no vote. To sample one model twice, name it twice.
+    - A run keeps the voters that it started with. Fork it to use others.
+
     Examples:
         Two small models read the receipt. A larger model is called only if they disagree.
 

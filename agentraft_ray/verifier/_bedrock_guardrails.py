@@ -90,6 +90,10 @@ class BedrockGuardrailsVerifier(Verifier):
     checked only part of the text, or if another policy of the guardrail intervened. A guardrail
     without a grounding filter causes a fault.
 
+    `BedrockGuardrailsVerifier` needs a guardrail with a grounding filter, and the permission
+    `bedrock:ApplyGuardrail`. Use a numbered version, because a change of `"DRAFT"` would silently
+    invalidate an error bound.
+
     Args:
         guardrail_id: The guardrail's ID or ARN.
         version: The guardrail's version number, or "DRAFT".

@@ -98,6 +98,14 @@ class DecisionVerifier(ThresholdVerifier):
     is ``1 - p(right)``. The answer with the highest score decides, and becomes the hint. The
     verifier abstains if the model refuses a question, or if the row has a binary file.
 
+    `system-one:` models run at TypeSafe, or at `/v1/systemone` of vLLM or Ollama. All decision
+    models need the extra `openai`, and Google's format is not supported. They repeat many errors of
+    a large model. Name a release instead of `-latest`.
+
+    - A question has at most 255 options, and 26 on vLLM and Ollama. vLLM 0.32 supports only six
+      architectures.
+    - Check your provider's terms before you train on a model's answers or publish its results.
+
     Examples:
         Here the model finds "delivery" more probable than the step's "billing".
 

@@ -129,6 +129,20 @@ def langgraph(
 
     Raises:
         InvalidConfig: An argument is invalid, or the graph uses an unsupported feature.
+
+    Notes:
+        If you add, remove or rename a node, the nodes after it run again. In an agent of
+        `create_agent`, check the node "model" to see each tool call before it runs. `get_state` and
+        time travel are unavailable.
+
+        - `interrupt()`, breakpoints and `HumanInTheLoopMiddleware` ask a human, who cannot edit a
+          tool call. Without a `response_schema`, an answer is parsed as JSON or kept as text, which
+          is true only for a clear yes.
+        - After a rejection, a graph with several conversations continues after the superstep
+          (LangGraph's round of parallel nodes) that contained its last effect. Model calls receive
+          the hint, and other code reads `current_step().hint`. The node that contains the effect is
+          replayed whole, so add an agent as a node instead of calling it in one.
+        - Writes to a `store` remain after a rejection, except those of a checked node.
     """
     _check_graph(graph)
     _check_options(graph, messages, prompt, output)

@@ -38,6 +38,28 @@ def recorded[F: Callable[..., Any]](fn: F, *, read_only: Collection[str] = ()) -
 
     Raises:
         InvalidConfig: `fn` is not a function, or `read_only` is not a collection of names.
+
+    Notes:
+        Create agents, sessions and memory inside `fn`. These are the bodies for the tested
+        frameworks:
+
+        - Agno: `agent.run(ctx.task.goal).content`. An effect's changes to the session state are
+          lost in a replay.
+        - CrewAI: `crew.kickoff({"goal": ctx.task.goal}).raw`, in a `def` step.
+        - Google ADK: the text of the last event of `await
+          InMemoryRunner(agent).run_debug(ctx.task.goal, quiet=True)`. Define effects with `async
+          def`, and return a block to the model from `on_tool_error_callback`.
+        - LiteLLM: your own loop. Catch `ActionBlocked`, and send its text as the tool's result.
+        - LlamaIndex: `str(await agent.run(ctx.task.goal))`. Set `streaming=False` for exact token
+          counts.
+        - Microsoft Agent Framework: `(await agent.run(ctx.task.goal)).text`. The model sees a rule
+          only if the client has `function_invocation_configuration={"include_detailed_errors":
+          True}`.
+        - DSPy: `program(question=ctx.task.goal).answer`. Use `dspy.LM(..., engine="litellm",
+          cache=False)`, because the default engine has its own transport.
+        - Claude Agent SDK: the `result` of the `ResultMessage` of `query(...)`. Pass that message's
+          usage to `ctx.spend`. A tool of `create_sdk_mcp_server` can call a guarded function. When
+          the step stops, the SDK's process may go on calling the model for a few seconds.
     """
     if isinstance(fn, Step) or not callable(fn):
         raise InvalidConfig(

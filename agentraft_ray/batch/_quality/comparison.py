@@ -193,6 +193,13 @@ class BatchComparison:
         p_value: The two-sided p-value of `right_change`, by McNemar's exact test.
         ships_fewer: Whether the new side ships significantly fewer rows.
         optimism: The reason why the verdict may favour the new side, or "".
+
+    Notes:
+        A verdict is marked as optimistic if its labels have graded an earlier experiment or trained
+        a classifier. Corrections by reviewers count only once a random draw reaches their rows,
+        because they exist only where the old version erred. Effects are compared too, so a new step
+        with an effect makes every older row differ. If selective retries leave the verdict
+        undecided, run both versions under new names, and compare these batches.
     """
 
     old: ComparedBatch

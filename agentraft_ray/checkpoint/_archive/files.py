@@ -400,6 +400,10 @@ def open_dataset(
     have more than one row, for example if it was retried after it was archived. Its current row is
     the one with the highest `record_count`.
 
+    Its `schema` lists the columns. A parent's cost includes its child runs, so filter by `parent IS
+    NULL` for totals. Forks and collected copies have a `forked_from`, and a copy costs nothing.
+    Runs that are still in Redis are not in the files. With encryption, most columns are null.
+
     Args:
         location: The directory or `s3://` URL of the archive. Defaults to the embedded store's.
         prefix: The key prefix of the store.

@@ -171,6 +171,30 @@ async def evaluate(
     If a task is invalid, or its scorer, stub or fault raises an error, only that task fails. It
     counts against `EvaluationReport.check`.
 
+    Without a simulator, an effect returns its result from the clean run if its arguments are equal.
+    Otherwise it returns a stub: a short text for an agent's tool, or an empty value of the return
+    type for `ctx.once`. A graph with a `Node(acts=True)` is rejected.
+
+    Without `world=`, a step must build a new world whenever it starts, and no other step can read
+    it. An exception in a simulator counts as the service's rejection of the call. If you evaluate
+    stored runs, their effects keep the recorded results, and the scorer cannot read a world.
+
+    Humans are simulated. A trial repeats the clean run's answers and approvals. Any other wait for
+    a human ends the trial as stopped, unless `answer=` answers it.
+
+    In a LangGraph step, faults change each reply of a node's model, and each result of its tools. A
+    node that calls neither receives faults in its update only if `checks=` lists it, or if no model
+    call of the graph is observed. The mode "detect" tests no node.
+
+    - `runs=[...]` (`--run ID`, `--recent N`) uses stored runs as the clean runs. Guards read
+      today's data, so they may block an action because it has already happened. Such a trial is
+      inconclusive.
+    - `name=` with a durable `store=` resumes an unfinished evaluation, unless the code has changed.
+      Changes to data files and libraries are not detected, so use a new name after them. A crash
+      repeats the tasks in progress, whose lost calls are missing from the cost.
+    - `cluster=` runs the trials on its workers, but rejects steps with their own Ray resources.
+      Restart a long-lived cluster after you change the code.
+
     Examples:
         With its check, this step recovers from a changed number. Without it, the error is silent.
 

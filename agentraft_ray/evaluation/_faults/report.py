@@ -40,6 +40,29 @@ class _Saved(msgspec.Struct):
 class EvaluationReport:
     """The results of an evaluation. ``print(report)`` shows them in a terminal.
 
+    The report gives the share of real errors that the checks stop, separately for first outputs
+    that known answers reject, for the labels of a finished batch, and for `errors`.
+
+    To test a labelled error, the evaluation replays it as the step's output, or as the first
+    voter's output in a vote. The verifiers, other voters and later steps then run as usual.
+
+    - The error counts as stopped if it did not ship. The output that replaces it is not graded.
+    - An error that is caught only after an effect is inconclusive.
+    - The first group above is graded more strictly: a wrong first output counts as missed if its
+      task ships any wrong answer.
+
+    Do not compare the rates of different groups. For example, the errors that an audit finds have
+    already passed your verifiers once, so they are harder to stop than others. The CI limit ignores
+    these rates.
+
+    Intervals are clustered by task, because the faults of one task are not independent. More tasks
+    narrow them; more repeats hardly do. Without a silent fault, the upper bound is 26 % for 12
+    tasks, and 3.6 % for 100. Rates have generalized Clopper-Pearson intervals, which are
+    conservative. A comparison uses an approximate cluster-robust t interval on the paired
+    differences.
+
+    The silent rate depends on the mix of faults, so compare only evaluations with the same faults.
+
     Args:
         evaluation: The records of the evaluation.
         baseline: The records of an earlier evaluation to compare with.

@@ -76,6 +76,11 @@ class FaithfulnessVerifier(ThresholdVerifier):
     Raises:
         InvalidConfig: An argument is invalid, or the model is missing or of another kind.
         MissingExtra: The extra ``grounding`` is not installed, and there is no model.
+
+    Notes:
+        A span model replaces the comparison of words. To use both, give the step both verifiers.
+        Its stored threshold stops about 10 % of the right outputs that resemble its labels. On a
+        CPU, it needs the extra `encoder`, and a verdict takes seconds.
     """
 
     _model: ModelVerifier | None = None

@@ -184,6 +184,11 @@ class LLMVerifier(ThresholdVerifier):
     Raises:
         InvalidConfig: An argument is invalid.
         VerifierUnavailable: No provider is given or found, and there is no `complete_fn`.
+
+    Notes:
+        A judge reasons at the lowest level that its model accepts. A pause for a rate limit applies
+        to all verifiers of that model, whatever their keys. A judge that only credentials have
+        selected skips prompts, votes, checked nodes, and outputs that contain a file or folder.
     """
 
     # Whether only credentials have selected this judge. The identity omits it, so that naming the
@@ -304,6 +309,11 @@ class LLMVerifier(ThresholdVerifier):
     ) -> Self:
         """Create a verifier that uses a chat model on Amazon Bedrock.
 
+        The default model is the inference profile for your region's geography: `us.`, `eu.`, `ca.`,
+        `jp.`, `au.` or `us-gov.`. In other regions, pass `model=`. A `global.` profile may be
+        served in any commercial region. The region comes from `region=`, `AWS_REGION`,
+        `AWS_DEFAULT_REGION` or your AWS profile, and is `us-east-1` otherwise.
+
         Args:
             model: The ID of the model or inference profile.
             region: The AWS region.
@@ -313,7 +323,18 @@ class LLMVerifier(ThresholdVerifier):
 
     @classmethod
     def openai(cls, model: str | None = None, **options: Any) -> Self:
-        """Create a verifier that uses OpenAI or, with `base_url`, a compatible server."""
+        """Create a verifier that uses OpenAI or, with `base_url`, a compatible server.
+
+        A server that silently drops the start of a prompt is detected with a second request, which
+        doubles the input tokens. Servers other than Ollama receive it only if a token count is
+        suspicious, so a gateway that replaces the counts can hide truncation. An agent's
+        conversation is checked from about 2,000 tokens on, but Ollama's `/api/generate` is not
+        checked.
+
+        Like a key in the environment, a header in `OPENAI_CUSTOM_HEADERS` or
+        `ANTHROPIC_CUSTOM_HEADERS` goes only to the provider itself, or to the server that a
+        variable such as `OPENAI_BASE_URL` names.
+        """
         return cls(provider="openai", model=model, **options)
 
     @classmethod

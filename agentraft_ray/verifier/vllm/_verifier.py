@@ -65,6 +65,14 @@ class VLLMVerifier(ModelVerifier):
     Raises:
         InvalidConfig: The model is missing, incomplete or of another kind, or a setting is invalid.
         VerifierUnavailable: No model is named.
+
+    Notes:
+        `ray_options` accepts `accelerator_type`, `resources`, `label_selector`,
+        `fallback_strategy`, `num_cpus`, `memory` and `runtime_env`.
+
+        A private Hugging Face model needs `HF_TOKEN`. GCS and Azure addresses need the extra
+        `batch`, and are untested. A generator can think before a typed output only if `server_args`
+        names its `--reasoning-parser`, which is untested too.
     """
 
     def __init__(
