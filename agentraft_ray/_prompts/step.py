@@ -180,8 +180,7 @@ def llm(
         results past a weak check. Any difference makes a reply new, so remove the fields that
         nothing reads.
 
-        The prompt cache is used on Claude, on Nova, and on GPT-5.6 and later. Gemini and earlier
-        OpenAI models cache by themselves. A write costs a quarter more than plain input.
+        A write to the prompt cache costs a quarter more than plain input.
 
         When two recent requests have had the same start of at least 2,000 characters, the next
         request marks it for the cache. The start may be a system prompt, a template, a column or a
