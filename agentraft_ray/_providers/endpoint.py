@@ -18,6 +18,7 @@ from agentraft_ray._providers.limited_calls import (
 )
 from agentraft_ray._providers.rate_limiter import LimitClaim, LimitDemand, Priority, RateLimiter
 from agentraft_ray._providers.registry import split_model
+from agentraft_ray._util.outages import MAX_RETRY_AFTER_S
 from agentraft_ray.limits import ProviderLimits, RateLimit
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
@@ -38,7 +39,6 @@ _GRACE_S = 2.0
 _BUSY_RETRY_S = 5.0  # the retry delay of a request that found the queue full
 # The fraction of its time limit that a request must have left after waiting for rate limits.
 _RESPONSE_SHARE = 0.5
-_MAX_RETRY_AFTER_S = 24 * 3600.0  # the longest Retry-After that is honored
 # Pauses for responses without Retry-After. The pause for a rate limit doubles each time.
 RATE_LIMIT_PAUSE_S = 2.0
 _MAX_RATE_LIMIT_PAUSE_S = 60.0
@@ -266,7 +266,7 @@ class Endpoint:
         if answer.kind is FaultKind.AUTH:
             return answer, "released"
         if answer.kind is FaultKind.QUOTA:
-            delay_s = min(_MAX_RETRY_AFTER_S, answer.retry_after_s or QUOTA_PAUSE_S)
+            delay_s = min(MAX_RETRY_AFTER_S, answer.retry_after_s or QUOTA_PAUSE_S)
             return replace(answer, retry_after_s=delay_s), "released"
         if is_shared_context_full(answer):
             self._serial_until = now + _SERIAL_S
@@ -287,7 +287,7 @@ class Endpoint:
         if fault.kind not in _PAUSING_FAULTS:
             return None
         if fault.retry_after_s is not None:
-            return min(_MAX_RETRY_AFTER_S, fault.retry_after_s)
+            return min(MAX_RETRY_AFTER_S, fault.retry_after_s)
         if fault.kind is FaultKind.OVERLOADED:  # a single overload only counts toward the breaker
             return None
         self._limited_in_a_row += 1

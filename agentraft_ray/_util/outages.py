@@ -219,7 +219,7 @@ _PROGRAMMING_ERRORS = (
     NotImplementedError,
 )
 _MAX_CAUSES = 10
-_MAX_RETRY_AFTER_S = 24 * 3600.0
+MAX_RETRY_AFTER_S = 24 * 3600.0  # the longest Retry-After that is honored
 
 
 def is_model_error(error: BaseException) -> bool:
@@ -472,7 +472,7 @@ def requested_delay_s(error: BaseException) -> float | None:
         wait_s = retry_after_s({str(name).lower(): str(value) for name, value in headers.items()})
     if not wait_s and is_model_error(error) and (delay := _RETRY_DELAY.search(str(error))):
         wait_s = duration_s(delay[1])
-    return min(wait_s, _MAX_RETRY_AFTER_S) if wait_s else None
+    return min(wait_s, MAX_RETRY_AFTER_S) if wait_s else None
 
 
 def _is_status(value: Any) -> TypeGuard[int]:

@@ -18,7 +18,7 @@ from agentraft_ray import Pipeline, Step, StepContext, wrap
 from agentraft_ray.batch import Batch
 from agentraft_ray.batch._running import partitions
 from agentraft_ray.cluster import Cluster
-from tests.system.ray.conftest import DEADLINE_S
+from tests.system.ray.conftest import DEADLINE_S, named
 
 pytestmark = pytest.mark.ray
 
@@ -45,7 +45,7 @@ PIPELINE = Pipeline(
 @pytest.fixture(scope="module")
 def large_cluster(nodes: Any, module_directory: Path) -> Iterator[Cluster]:
     settings = {"coordinators": partitions.DRIVERS, "workers": 1, "verifiers": 1}
-    with Cluster.launch(name="partitions", directory=module_directory, **settings) as launched:
+    with named(name="partitions", directory=module_directory, **settings) as launched:
         yield launched
 
 
