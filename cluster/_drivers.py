@@ -12,6 +12,7 @@ import ray
 from ray.exceptions import RayError
 
 from agentraft_ray._core.engine.connection import SUSPEND_S, RunPartition
+from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.errors import AgentRaftError, StoreUnavailable
 
@@ -37,7 +38,7 @@ class BatchDriverActor:
         started = asyncio.Event()
 
         async def run_rows() -> dict[str, int]:
-            self._joined = self._joined or asyncio.ensure_future(asyncio.to_thread(join))
+            self._joined = self._joined or asyncio.ensure_future(runtime_threads.run(join))
             coordinator = await asyncio.shield(self._joined)
             self._run = self._run or prepare(coordinator)
             running = self._run(rows, lambda: loop.call_soon_threadsafe(started.set))
