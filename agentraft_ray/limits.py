@@ -334,7 +334,7 @@ class ProviderLimits:
 def _check_numbers(limits: Limits | ProviderLimits, may_be_zero: Container[str]) -> None:
     for item in fields(limits):
         value = getattr(limits, item.name)
-        is_integer = item.type == "int"
+        is_integer = item.type is int
         is_number = isinstance(value, int if is_integer else (int, float)) and not isinstance(
             value, bool
         )

@@ -104,7 +104,7 @@ class ModelUsage:
                 object.__setattr__(self, name, int(count))
 
 
-_COUNTS = [field.name for field in fields(ModelUsage) if field.type == "int"]
+_COUNTS = [field.name for field in fields(ModelUsage) if field.type is int]
 
 
 class ToolCall(NamedTuple):
