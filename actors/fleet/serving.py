@@ -8,6 +8,9 @@ caller which threshold applies. Scaling to zero loses the demand whenever a wait
 its request, and cannot move a GPU from one version to the next.
 """
 
+# Ray Serve evaluates the annotations of the scaling policy, whose types are not imported.
+from __future__ import annotations
+
 import contextlib
 import importlib
 import json
