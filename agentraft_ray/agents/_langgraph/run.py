@@ -11,7 +11,7 @@ from agentraft_ray._core.worker.journal.scopes import Scope
 from agentraft_ray._providers.hooks import ModelRequest
 from agentraft_ray._providers.registry import split_model
 from agentraft_ray._values.readable import as_json
-from agentraft_ray.agents._agent_run import AgentRun
+from agentraft_ray.agents._agent_run import AgentRun, AgentToolCall
 from agentraft_ray.agents._langgraph.node_input import Change, ChangeLog, NodeInput
 from agentraft_ray.agents._langgraph.node_outcomes import record_changes
 from agentraft_ray.agents._langgraph.values import GraphCodec, MessageIds
@@ -105,6 +105,15 @@ class GraphRun(AgentRun):
                     f"{name!r} have both assigned {keys}. Return a Command for a field with a "
                     "reducer, or list the tools in stateful=."
                 )
+
+    def check_may_change_state(self, call: AgentToolCall) -> None:
+        """Fail the step if a crash could separate the call's receipt from its changes in place."""
+        if self._declaration(call) is not None:
+            self.reject(
+                f"A tool with @guard.effect must not change its state in place, got changes from "
+                f"{call.name!r}. The effect has happened. Return the changes in a Command, or list "
+                "the tool in effects= instead of decorating it."
+            )
 
     def find_agent_name(self) -> str:
         """Return the name that the calling agent has in `create_agent`, or else its node's name."""

@@ -106,6 +106,8 @@ async def run_tool(
         if not isinstance(error, ToolFailed):
             raise
         return _as_error_reply(tool, call_id, error)
+    if split_changes(result)[1]:
+        run.check_may_change_state(call)
     result = state.apply_changes(result)
     return result if call_id is None else _as_reply(tool, call_id, result)
 

@@ -12,7 +12,7 @@ from langgraph.prebuilt import InjectedState, ToolRuntime
 from openai import DefaultAsyncHttpxClient
 from pydantic import BaseModel
 
-from agentraft_ray import Step, Task, wrap
+from agentraft_ray import Guard, Step, Task, wrap
 from agentraft_ray.agents import langgraph
 from agentraft_ray.testing import check_replay
 from agentraft_ray.testing.model_server import ModelServer, Reply
@@ -55,7 +55,7 @@ def read_cart(state):
 
 
 @asynccontextmanager
-async def open_agent(rounds, middleware=()):
+async def open_agent(rounds, middleware=(), tools=(add, count)):
     """Yield an agent whose model calls the tools of one round in each reply."""
 
     def reply(request):
@@ -67,7 +67,7 @@ async def open_agent(rounds, middleware=()):
     async with ModelServer(reply) as server, DefaultAsyncHttpxClient() as http:
         url = server.base_url("openai")
         model = ChatOpenAI(model="m", base_url=url, api_key="unused", http_async_client=http)
-        yield create_agent(model, [add, count], state_schema=Shop, middleware=middleware)
+        yield create_agent(model, tools, state_schema=Shop, middleware=middleware)
 
 
 @pytest.mark.parametrize(
@@ -98,3 +98,28 @@ async def test_parallel_calls_cannot_lose_an_assignment(stateful):
         assert result.output["total"] == 2
     else:
         assert "both assigned ['total']" in result.error
+
+
+@pytest.mark.parametrize("is_guarded", [False, True])
+async def test_effect_changes_the_state_only_if_its_receipt_has_the_change(is_guarded):
+    booked = []
+
+    def book(item: str, cart: Annotated[dict, InjectedState("cart")]) -> str:
+        """Book an item."""
+        booked.append(item)
+        cart["items"].append(item)
+        return "Booked."
+
+    verdicts = iter([False, True])
+    tools = [tool(Guard().effect(book) if is_guarded else book)]
+    async with open_agent([["book"]], tools=tools) as graph:
+        effects = [] if is_guarded else ["book"]
+        agent = langgraph(graph, prompt=prompt, output=read_cart, effects=effects)
+        step = Step("shop", agent, verifier=lambda output: next(verdicts))
+        async with wrap(step, store="memory") as coordinator:
+            result = await coordinator.run(Task("Shop"))
+    assert booked == ["0.0"]
+    if is_guarded:
+        assert "must not change its state in place" in str(result.error), result.output
+    else:
+        assert result.output == {"items": ["0.0"], "total": 0}
