@@ -81,7 +81,7 @@ async def show_list(
     listed = (
         ShownSummary(
             **_values(run, RunSummary),
-            shown_status="interrupted" if owners.get(run.run_id) in dead else _status(run),
+            shown_status=_status(run, has_lost_owner=owners.get(run.run_id) in dead),
             brief_error=_brief(run),
         )
         for run in runs
@@ -97,18 +97,24 @@ async def show_run(client: Client, run: RunView) -> ShownRun:
         with suppress(BatchNotFound):
             batch = await read_status(client, BatchTable(client.logs, run.batch))
             stall = batch.reason if batch.state == "running" else ""
-    status = "interrupted" if run.status == "running" and not run.owner_alive else _status(run)
+    status = _status(run, has_lost_owner=not run.owner_alive)
     return ShownRun(**_values(run, RunView), shown_status=status, stall=stall)
 
 
-def _status(run: RunSummary) -> ShownStatus:
+def _status(run: RunSummary, *, has_lost_owner: bool) -> ShownStatus:
+    if run.status == "running" and has_lost_owner:
+        return "interrupted"
+    return "sent_back" if _is_sent_back(run) else run.status
+
+
+def _is_sent_back(run: RunSummary) -> bool:
     has_blamed = (run.error or "").startswith(f"{BLAME_OF_NODE}: ")
-    return "sent_back" if has_blamed and CHILD_RUN_ID.fullmatch(run.run_id) else run.status
+    return has_blamed and CHILD_RUN_ID.fullmatch(run.run_id) is not None
 
 
 def _brief(run: RunSummary) -> str:
     error = run.error or ""
-    if _status(run) == "sent_back":
+    if _is_sent_back(run):
         return error.replace(BLAME_OF_NODE, "blames an earlier node", 1)
     return _EXHAUSTED.sub(r"\1: ", error)
 
