@@ -1,12 +1,13 @@
 """Tests of the fleet's parts that need no cluster. See also `tests/system/ray/test_fleet.py`."""
 
 import asyncio
+import inspect
 
 import pytest
 
 from agentraft_ray import TieredVerifier, Verifier
 from agentraft_ray._serving.settings import EngineSettings, Scores
-from agentraft_ray.actors.fleet import batching
+from agentraft_ray.actors.fleet import batching, serving
 from agentraft_ray.actors.fleet.batching import ScoreSender
 from agentraft_ray.actors.fleet.demand import Demand
 from agentraft_ray.cluster import _model_starts
@@ -147,3 +148,7 @@ def test_setting_that_prevents_a_shared_server_is_named(monkeypatch: pytest.Monk
         _model_starts.check_fit(
             [generator, EngineSettings(model="m", mode="generate", adapter="judge")]
         )
+
+
+def test_ray_serve_can_inspect_the_scaling_policy() -> None:
+    assert list(inspect.signature(serving._needed_replicas).parameters) == ["context"]
