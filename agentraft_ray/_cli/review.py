@@ -482,8 +482,8 @@ async def import_file(client: Client, printer: Printer, file: Path, by: str) -> 
     reason in `note`. If any row is invalid, nothing is imported. A decision is reported as `late`,
     and has no effect, if its item no longer waits. The file is not encrypted.
 
-    You may save the sheet with any separator, or as a workbook. An `output` that the spreadsheet
-    has only retyped, such as `TRUE` for `true`, is no edit.
+    You may save the sheet with any separator, or as a workbook. If the spreadsheet only
+    reformats an `output`, such as `true` to `TRUE`, that does not count as an edit.
 
     \b
     Examples:

@@ -36,7 +36,7 @@ def plain_name(verifier: str) -> str:
     >>> plain_name("rules-l1+step:all-of:mentions_card"), plain_name("step:all-of:4 of 5")
     ('rules-l1+mentions_card', '4 of 5 checks')
     """
-    # A step's own code has raised such a blame, so there is no verifier to name.
+    # The suffix " (step)" marks a blame that the step raised itself, without a verifier.
     name = _COMPOSITION.sub("", verifier.removesuffix(" (step)"))
     return _COUNT.sub(r"\g<0> checks", _UNNAMED_PANEL.sub("checks", name))
 

@@ -1,7 +1,6 @@
 """The feedback that `recorded` adds to a step's model requests.
 
-The hint quotes the rejected answer. The quotation is no source for grounding, and a judge does not
-read it.
+The hint quotes the rejected answer. Grounding checks and judges ignore that quotation.
 
 - In a graph with several conversations, only the model whose reply is the output is told that its
   answer was rejected. The others receive the hint as a remark on the result, without a quotation.

@@ -8,8 +8,8 @@ The forecast has these limits:
   assumes short outputs and two copies of each input.
 - A first `run` has no estimate for an iterator, a stream, a Ray Dataset, or compressed or remote
   text files. `plan()` and `--dry-run` always have one.
-- There is no warning if the server denies `INFO`. The limit of a container is known only through
-  `maxmemory`.
+- The warning requires permission to run `INFO`. A container's memory limit is detected only if
+  `maxmemory` is set.
 """
 
 import contextlib

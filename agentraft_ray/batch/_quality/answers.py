@@ -1,7 +1,8 @@
 """The comparison of an output with a known answer.
 
-Free text that is unlike a human's text differs, but is not wrong. It needs a label of its own. Text
-is free if it has five words or 60 characters, is no declared class, and the step has no key.
+Free text that differs from a human's text may still be right, so it needs its own label. Text
+counts as free if it has at least five words or 60 characters, unless it is a declared class or the
+step has a key.
 """
 
 import contextlib

@@ -8,8 +8,8 @@ version run on them. The largest group stands for the batch. A row of another gr
 retry has separated it from other rows of its version. Rows that merely first ran under different
 versions all count.
 
-If an audit's rows have run again, the rest of its sample is no longer random. The intervals then
-widen by their share of the sample. A retry that 0.7 has stored under an unchanged version is not
+Rerunning some rows of an audit biases the remaining sample, so the intervals widen by the share of
+the rerun rows. A retry that 0.7 has stored under an unchanged version is not
 recognized.
 """
 

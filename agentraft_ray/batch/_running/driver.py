@@ -664,7 +664,7 @@ class BatchDriver:
             if work.entry.status in _ACTIVE:
                 await self._execute(work)
         except _OUTAGES:
-            # An outage of the store concerns the whole batch, and is no error of this row.
+            # A store outage affects the whole batch, so it is not recorded as this row's error.
             raise
         except AgentRaftError as error:
             if isinstance(error, ArchiveFileMissing):

@@ -135,8 +135,8 @@ class Audit:
     ) -> None:
         """Draw a sample, or continue and extend the existing sample.
 
-        A drawn row counts as random, whoever has answered it. Other answers from reviews and
-        comparisons estimate no error rate.
+        Error rates use only the sampled rows, regardless of who labelled them. Labels of other
+        rows, from reviews or comparisons, are not used.
 
         Args:
             coordinator: The pipeline to certify with `calibrate`. Its verifier runs in this process

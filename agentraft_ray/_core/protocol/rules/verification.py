@@ -658,7 +658,7 @@ def reject(
     is_first_reply = attempt.step == run.plan.size - 1 and run.state.impact.baseline is None
     if run.policies.keep_rejected or (is_first_reply and run.state.task.is_graded):
         run.keep(attempt.payload)
-    # An accuser uses no retry and is no failure for its breaker, because its output may be right.
+    # An accuser's output may be right, so it uses no retry, and its breaker counts no failure.
     is_free = is_free or target.is_due or _is_free(run, attempt)
     if target.step < 0 and _may_revise(run, attempt, result, is_free=is_free):
         causes = _find_last_model_call(run, attempt)

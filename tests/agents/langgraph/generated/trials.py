@@ -100,7 +100,7 @@ class Stopper:
 
     def __init__(self, ask_model):
         self._ask = ask_model
-        self._state = {"calls": 0, "fails": False}  # A mutable value is no part of a version.
+        self._state = {"calls": 0, "fails": False}  # Versions ignore mutable values.
         self.has_blocked = asyncio.Event()
 
     def arm(self, **state):
